@@ -6,6 +6,7 @@ import pytest
 from tests.support.akv_command import START_TIMEOUT, start_akv
 from tests.support.null_gpu.server import missing_prerequisite
 from tests.support.prerequisites import unavailable
+from tests.support.procs import START
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -18,5 +19,5 @@ def null_gpu() -> None:
 def gateway(short_path: Path) -> Iterator[Path]:
     """The socket of an `akv serve` with an empty cache."""
     with start_akv("serve", "--dir", short_path / "akv", "--capacity", "4G") as server:
-        server.wait_line("Ready", START_TIMEOUT)
+        server.wait_line("Ready", START_TIMEOUT, after=START)
         yield short_path / "akv/gateway.sock"

@@ -17,7 +17,7 @@ import pytest
 
 from tests.support.akv_command import START_TIMEOUT
 from tests.support.paths import REPO_ROOT, copy_working_tree
-from tests.support.procs import Program
+from tests.support.procs import START, Program
 
 SCRIPTS = tomllib.loads((REPO_ROOT / "pyproject.toml").read_text())["project"]["scripts"]
 PROGRAMS = [*sorted(SCRIPTS), "akv-softcard", "akv-nvme"]
@@ -75,7 +75,7 @@ def user() -> Iterator[User]:
 
 def test_server_starts(user: User) -> None:
     with Program(user.command(".venv/bin/akv", "serve", "--capacity", "64M")) as server:
-        server.wait_line("Ready", START_TIMEOUT)
+        server.wait_line("Ready", START_TIMEOUT, after=START)
         server.stop()
 
 
@@ -89,12 +89,12 @@ def test_sudo_works_in_a_closed_home_and_leaves_no_file_of_root(user: User, shor
     sudo += [f"SUDO_UID={NOBODY}", f"SUDO_GID={NOBODY}"]
     serve = [*sudo, ".venv/bin/akv", "serve", "--capacity=64M", f"--dir={short_path}"]
     with Program(serve) as server:
-        server.wait_line("Ready", START_TIMEOUT)
+        server.wait_line("Ready", START_TIMEOUT, after=START)
         stats = [*sudo, ".venv/bin/clustercli", f"--host=unix:{short_path}/server.sock", "stats"]
         subprocess.run(stats, capture_output=True, timeout=START_TIMEOUT, check=True)
     short_path.chmod(0o755)
     with Program([*serve, "--user=daemon"]) as server:
-        server.wait_line("--user: daemon cannot read", START_TIMEOUT)
+        server.wait_line("--user: daemon cannot read", START_TIMEOUT, after=START)
         assert server.wait_exit() == 2
     assert subprocess.check_output(["find", user.clone, "-user", "root"], text=True, timeout=60) == ""
 

@@ -14,7 +14,7 @@ from tests.support.akv_command import START_TIMEOUT, run_verify, start_akv
 from tests.support.k8s.commands import TIMEOUT, image, run, succeeds, wait_for
 from tests.support.k8s.vllm import CPU_FLAGS
 from tests.support.other_user import OTHER
-from tests.support.procs import Program, python_module
+from tests.support.procs import START, Program, python_module
 
 MODEL = os.environ.get("AKV_TEST_MODEL")
 
@@ -37,7 +37,7 @@ def test_printed_line_serves_from_the_cache_as_another_user(short_path: Path, lo
     port = server_port()
     url = f"http://{HOST}:{port}"
     with start_akv(*serve) as server:
-        server.wait_line("Ready", START_TIMEOUT)
+        server.wait_line("Ready", START_TIMEOUT, after=START)
         engine = ["vllm", "serve", str(MODEL), f"--host={HOST}", f"--port={port}", *CPU_FLAGS]
         options = ["--dir", str(short_path), "--print-docker", "--image", image("vllm")]
         line = subprocess.check_output(
@@ -45,13 +45,13 @@ def test_printed_line_serves_from_the_cache_as_another_user(short_path: Path, lo
         )
         with Program(["/bin/sh", "-c", line.replace("docker run", "exec podman run")]) as container:
             try:
-                container.wait_line("Application startup complete", 3 * TIMEOUT)
+                container.wait_line("Application startup complete", 3 * TIMEOUT, after=START)
                 assert run("podman", "exec", "--latest", "id", "-u") == "2000\n"
                 wait_until_verified(url)
 
                 server.stop()
                 with start_akv(*serve) as successor:
-                    successor.wait_line("Ready", START_TIMEOUT)
+                    successor.wait_line("Ready", START_TIMEOUT, after=START)
                     wait_until_verified(url)
 
                 container.send_signal(signal.SIGTERM)

@@ -16,7 +16,7 @@ from tests.support import roce
 from tests.support.akv_command import start_akv_as_nobody
 from tests.support.blocks import MIB, count_hits, store_blocks
 from tests.support.dataplane import Dataplane, TestCard
-from tests.support.procs import wait_until
+from tests.support.procs import START, wait_until
 from tests.support.roce import RDMA_PATH
 
 # The server and its opener each import Python's modules under emulation: 200 s on a busy host.
@@ -41,7 +41,7 @@ def test_striped_card_serves_over_rdma(tmp_path: Path) -> None:
     options = [f"--dir={directory}", f"--cluster-dir={directory}"]
     options += [f"--card-address=rdma://{RDMA_PATH.traddr}", "--card-address=127.0.0.2"]
     with start_akv_as_nobody("serve", *options, *RAM_DISKS) as server:
-        server.wait_line("Ready", WAIT_SECONDS)
+        server.wait_line("Ready", WAIT_SECONDS, after=START)
         [card] = asyncio.run(CardHost(directory / "cards").list_cards()).values()
         assert card.paths == (RDMA_PATH, CardPath("tcp", "127.0.0.2", RDMA_PATH.trsvcid))
 

@@ -23,7 +23,7 @@ from controlplane.cluster.etcd.binary import find_etcd
 from tests.support.addresses import LoopbackNet
 from tests.support.cli import Outcome, run_cli
 from tests.support.etcd import EtcdMember
-from tests.support.procs import Program, python_environment, python_module, wait_until
+from tests.support.procs import START, Program, python_environment, python_module, wait_until
 
 CYCLE_SECONDS = 0.4
 START_SECONDS = 60.0
@@ -156,7 +156,7 @@ class ClusterHost:
 
     def start(self) -> None:
         """Start the service and wait until it is ready."""
-        self.spawn().wait_event("ready", START_SECONDS)
+        self.spawn().wait_event("ready", START_SECONDS, after=START)
 
     def spawn(self) -> Program:
         """Start the service without waiting."""
@@ -168,7 +168,7 @@ class ClusterHost:
     def start_exporter(self) -> None:
         """Start the card exporter and wait until it is ready."""
         event = "no certificate yet" if self.exporters_wait else "ready"
-        self.spawn_exporter().wait_event(event, START_SECONDS)
+        self.spawn_exporter().wait_event(event, START_SECONDS, after=START)
 
     def spawn_exporter(self) -> Program:
         """Start the card exporter without waiting."""

@@ -20,7 +20,7 @@ from controlplane.model.cards import RegistryEntry
 from controlplane.model.plan import GatewayPlan, PlannedCard, UnroutableReason
 from controlplane.model.slots import plan_slots
 from tests.support.addresses import LoopbackNet, free_port
-from tests.support.procs import DEFAULT_TIMEOUT, Program, descriptors, python_module, wait_until
+from tests.support.procs import DEFAULT_TIMEOUT, START, Program, descriptors, python_module, wait_until
 from tests.support.softcard import Card
 
 CLUSTER = "6f3c1fb0-6a8f-4b5e-9d62-0c1b0a5d7e11"
@@ -124,7 +124,7 @@ class Dataplane:
     def start(self, env: Mapping[str, str] | None = None) -> Program:
         """Start the process and wait until it serves."""
         self.program = Program([*self.launcher, *self.command()], name="akv-dataplane", env=env)
-        self.program.wait_event("Dataplane ready")
+        self.program.wait_event("Dataplane ready", after=START)
         self._channel = grpc.insecure_channel(
             f"unix:{self.settings['dataplane_socket']}", options=[("grpc.use_local_subchannel_pool", 1)]
         )

@@ -30,7 +30,7 @@ VALUE_BYTES = MIB
 
 
 def needs_throttles() -> list[pytest.MarkDecorator]:
-    return [pytest.mark.root, pytest.mark.nightly, pytest.mark.unavailable(unavailable_reason())]
+    return [pytest.mark.root, pytest.mark.unavailable(unavailable_reason())]
 
 
 class Rig:

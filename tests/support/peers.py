@@ -20,7 +20,7 @@ from akv_client import Client, Status
 
 from tests.hosts import HostNetwork, NetHost, host_network
 from tests.support.akv_command import START_TIMEOUT, run_akv
-from tests.support.procs import Program, python_module, wait_until
+from tests.support.procs import START, Program, python_module, wait_until
 
 NAMESPACE = "chats"
 # A silent peer is forgotten after up to three minutes.
@@ -73,7 +73,7 @@ class PeerServer:
     def start(self, *options: object) -> None:
         command = python_module("akv.cli", "serve", "--dir", self.directory, *options)
         self.program = self._cleanup.enter_context(Program(self.host.command(command), name=self.host.name))
-        self.program.wait_line("Ready.", START_TIMEOUT)
+        self.program.wait_line("Ready.", START_TIMEOUT, after=START)
 
     def stop(self) -> None:
         self.program.send_signal(signal.SIGTERM)

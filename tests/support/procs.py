@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import contextlib
-import io
+import itertools
 import json
 import os
+import select
 import subprocess
 import threading
 import time
+import weakref
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import IO, Any, Self, TypeVar
+from typing import IO, Any, NamedTuple, NewType, Self, TypeVar
 
 from akv.cli.local.process import DEFAULT_TIMEOUT, Process, suspend, wait_until
 from controlplane.base.programs import python_module
@@ -23,8 +25,11 @@ __all__ = [
     "ARRIVED",
     "DEFAULT_TIMEOUT",
     "GUARD",
+    "START",
+    "Mark",
     "Program",
     "descriptors",
+    "mark_logs",
     "python_environment",
     "python_module",
     "suspend",
@@ -42,7 +47,38 @@ GUARD = ("/usr/bin/setpriv", "--pdeathsig", "KILL")
 # for the whole test run.
 _PARENT_THREAD = ThreadPoolExecutor(1)
 
+# A position in the output of all programs, from `mark_logs`.
+Mark = NewType("Mark", int)
+# The position before every line. Use it only for a line that the program's start causes.
+START = Mark(0)
+
+_POSITIONS = itertools.count(1)
+_PROGRAMS: weakref.WeakSet[Program] = weakref.WeakSet()
+_PROGRAMS_LOCK = threading.Lock()
+_PIPE_BYTES = 1 << 20
+_POLL_MS = 200
+
 T = TypeVar("T")
+
+
+class _Line(NamedTuple):
+    position: int
+    text: str
+    # Parsed once, because waiting tests scan the events repeatedly. None if the line is not a JSON object.
+    event: dict[str, Any] | None
+
+
+def mark_logs() -> Mark:
+    """Return a mark that follows every line that any program has written so far.
+
+    Take the mark before the action whose log line the test expects. The mark is also valid for programs that
+    start later.
+    """
+    with _PROGRAMS_LOCK:
+        programs = list(_PROGRAMS)
+    for program in programs:
+        program.collect_output()
+    return Mark(next(_POSITIONS))
 
 
 def descriptors(pid: int) -> list[str]:
@@ -80,38 +116,51 @@ class Program(Process):
         name: str | None = None,
     ) -> None:
         super().__init__(name or Path(command[0]).name, command, Path(os.devnull))
-        self.lines: deque[str] = deque(maxlen=KEPT_LINES)
-        # Parsed once, because waiting tests scan them repeatedly.
-        self._events: deque[dict[str, Any]] = deque(maxlen=KEPT_LINES)
+        self._lines: deque[_Line] = deque(maxlen=KEPT_LINES)
+        self._pipe: IO[bytes] | None = None
+        self._unfinished_line = b""
         self._changed = threading.Condition(threading.RLock())
         self._environment = python_environment() if env is None else env
+        with _PROGRAMS_LOCK:
+            _PROGRAMS.add(self)
         self.start()
 
     def __enter__(self) -> Self:
         return self
 
-    def events(self, name: str | None = None) -> list[dict[str, Any]]:
+    @property
+    def lines(self) -> list[str]:
+        """The lines that the program has written so far."""
+        return [line.text for line in self._lines_after(START)]
+
+    def events(self, name: str | None = None, *, after: Mark = START) -> list[dict[str, Any]]:
         """Return the log lines that are JSON objects, optionally filtered by event name."""
-        with self._changed:
-            return [event for event in self._events if name is None or event.get("event") == name]
+        events = [line.event for line in self._lines_after(after) if line.event is not None]
+        return [event for event in events if name is None or event.get("event") == name]
 
     def wait_event(
         self,
         name: str,
         seconds: float = DEFAULT_TIMEOUT,
+        *,
+        after: Mark,
         where: Callable[[dict[str, Any]], bool] = lambda _: True,
     ) -> dict[str, Any]:
-        """Wait for the first event `name` that satisfies `where`. A timeout raises AssertionError."""
+        """Return the first event `name` that follows the mark and satisfies `where`.
+
+        Raises:
+            AssertionError: The program exited, or `seconds` passed, without such an event.
+        """
         return self._wait(
-            lambda: next((event for event in self.events(name) if where(event)), None),
-            f"event {name!r}",
-            seconds,
+            lambda: next(filter(where, self.events(name, after=after)), None), f"event {name!r}", seconds
         )
 
-    def wait_line(self, text: str, seconds: float = DEFAULT_TIMEOUT) -> str:
-        """Wait for the first line that contains `text`, and return it."""
+    def wait_line(self, text: str, seconds: float = DEFAULT_TIMEOUT, *, after: Mark) -> str:
+        """Return the first line that follows the mark and contains `text`. Fails as `wait_event` does."""
         return self._wait(
-            lambda: next((x for x in list(self.lines) if text in x), None), f"line {text!r}", seconds
+            lambda: next((line.text for line in self._lines_after(after) if text in line.text), None),
+            f"line {text!r}",
+            seconds,
         )
 
     def wait_exit(self, seconds: float = DEFAULT_TIMEOUT) -> int:
@@ -138,8 +187,31 @@ class Program(Process):
 
     def tail(self, count: int = 30) -> str:
         """Return the last lines of output."""
+        return "\n".join(self.lines[-count:])
+
+    def collect_output(self) -> None:
+        """Read what the pipe holds, so that the caller does not depend on the reader thread's progress."""
         with self._changed:
-            return "\n".join(list(self.lines)[-count:])
+            if self._pipe is None:
+                return
+            try:
+                chunk = os.read(self._pipe.fileno(), _PIPE_BYTES)
+            except BlockingIOError:
+                return
+            lines = (self._unfinished_line + chunk).splitlines(keepends=True)
+            self._unfinished_line = lines.pop() if chunk and not chunk.endswith(b"\n") else b""
+            for line in lines:
+                text = line.decode(errors="replace").rstrip("\r\n")
+                self._lines.append(_Line(next(_POSITIONS), text, _json_event(text)))
+            if not chunk:
+                self._pipe.close()
+                self._pipe = None
+            self._changed.notify_all()
+
+    def _lines_after(self, mark: Mark) -> list[_Line]:
+        with self._changed:
+            self.collect_output()
+            return [line for line in self._lines if line.position > mark]
 
     def _spawn(self) -> subprocess.Popen[bytes]:
         child = _PARENT_THREAD.submit(
@@ -153,21 +225,22 @@ class Program(Process):
             # would starve them.
             start_new_session=True,
         ).result()
-        self._reader = threading.Thread(target=self._read, args=[child.stdout], daemon=True)
+        assert child.stdout is not None
+        os.set_blocking(child.stdout.fileno(), False)
+        self._pipe = child.stdout
+        self._reader = threading.Thread(
+            target=self._read, args=[child.stdout, child.stdout.fileno()], daemon=True
+        )
         self._reader.start()
         return child
 
-    def _read(self, pipe: IO[bytes]) -> None:
-        with io.TextIOWrapper(pipe, errors="replace") as output:
-            for line in output:
-                event = _json_event(line)
-                with self._changed:
-                    self.lines.append(line.rstrip("\n"))
-                    if event is not None:
-                        self._events.append({**event, ARRIVED: time.time()})
-                    self._changed.notify_all()
-        with self._changed:
-            self._changed.notify_all()
+    def _read(self, pipe: IO[bytes], descriptor: int) -> None:
+        readable = select.poll()
+        readable.register(descriptor, select.POLLIN)
+        while self._pipe is pipe:
+            # Another thread may close the pipe, which would not wake this one.
+            readable.poll(_POLL_MS)
+            self.collect_output()
 
     def _wait(self, probe: Callable[[], T | None], what: str, seconds: float) -> T:
         deadline = time.monotonic() + seconds
@@ -176,7 +249,7 @@ class Program(Process):
                 found = probe()
                 if found is not None:
                     return found
-                if not self._reader.is_alive() or time.monotonic() > deadline:
+                if self._pipe is None or time.monotonic() > deadline:
                     break
                 self._changed.wait(min(0.2, max(0.0, deadline - time.monotonic())))
         state = f"exited with {self.returncode}" if self.returncode is not None else "runs"
@@ -190,4 +263,4 @@ def _json_event(line: str) -> dict[str, Any] | None:
         value = json.loads(line)
     except json.JSONDecodeError:
         return None
-    return value if isinstance(value, dict) else None
+    return {**value, ARRIVED: time.time()} if isinstance(value, dict) else None

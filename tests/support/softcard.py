@@ -15,7 +15,7 @@ from controlplane.base.nvme import new_card_key
 from tests.support.nvme_tcp import Host
 from tests.support.nvme_wire import Options
 from tests.support.paths import REPO_ROOT
-from tests.support.procs import DEFAULT_TIMEOUT, Program, descriptors, wait_until
+from tests.support.procs import DEFAULT_TIMEOUT, START, Program, descriptors, wait_until
 
 
 def softcard_program() -> str:
@@ -75,7 +75,7 @@ class Card(Program):
             ],
             name=f"card-{serial}",
         )
-        ready = self.wait_event("ready")
+        ready = self.wait_event("ready", after=START)
         self.address: tuple[str, int] = (ready["traddr"], int(ready["trsvcid"]))
 
     def __exit__(self, *exc_info: object) -> None:

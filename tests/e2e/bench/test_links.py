@@ -1,12 +1,11 @@
 """The links of a shaped cluster limit both directions."""
 
-import pytest
 from akv_client import Status
 
 from bench.links import UNLIMITED, ShapedCluster
 from tests.support.links import REQUIRES_LINKS
 
-pytestmark = [*REQUIRES_LINKS, pytest.mark.nightly]
+pytestmark = REQUIRES_LINKS
 
 _VALUE = bytes(1 << 20)
 

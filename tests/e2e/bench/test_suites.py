@@ -9,8 +9,6 @@ import pytest
 from bench.__main__ import SUITES, main
 from bench.results import Result
 
-pytestmark = pytest.mark.nightly
-
 _NEED_DOWNLOADS = ("host-memory", "agents", "peers", "failures", "vllm-ttft", "serving", "scheduler-cpu")
 
 

@@ -12,8 +12,7 @@ import pytest
 from akv.cli.commands.demo import CHECK_NAMES, Report
 from tests.support.akv_command import START_TIMEOUT, processes_using, start_akv
 from tests.support.guide import follow_guide, open_terminal
-
-pytestmark = pytest.mark.nightly
+from tests.support.procs import START
 
 DEMO = ("demo", "--requests", "60", "--block-bytes", "4096")
 
@@ -46,11 +45,11 @@ def test_all_checks_pass(short_path: Path, tmp_path: Path, backend: str) -> None
 
 def test_data_loss_fails_a_check_and_ctrl_c_cleans_up(short_path: Path) -> None:
     with start_akv(*DEMO, TMPDIR=str(short_path)) as demo:
-        demo.wait_line("replaying", START_TIMEOUT)
+        demo.wait_line("replaying", START_TIMEOUT, after=START)
         for file in short_path.glob("*/*.card"):
             file.unlink()  # Running cards keep their open file. The restarted card comes back empty.
-        assert "passed" in demo.wait_line("check 2", START_TIMEOUT)
-        assert "FAILED" in demo.wait_line("check 3", START_TIMEOUT)
+        assert "passed" in demo.wait_line("check 2", START_TIMEOUT, after=START)
+        assert "FAILED" in demo.wait_line("check 3", START_TIMEOUT, after=START)
         assert len(processes_using(short_path)) > 8
         for _ in range(2):
             os.kill(demo.pid, signal.SIGINT)

@@ -42,7 +42,6 @@ def test_round_trip(cluster: LocalCluster, path: str, size: int) -> None:
         assert client.delete(keys) == [True]
 
 
-@pytest.mark.nightly
 def test_concurrent_writers_leave_one_readable_value(cluster: LocalCluster) -> None:
     original = os.urandom(32 * MIB)
     variant, buffer = bytearray(original), bytearray(len(original))

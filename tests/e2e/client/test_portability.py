@@ -17,14 +17,12 @@ from akv_client.attach.folder import PROGRAM, write_client_folder
 from akv.cli.local import LocalCluster
 from tests.support.akv_command import START_TIMEOUT
 from tests.support.paths import REPO_ROOT
-from tests.support.procs import Program
+from tests.support.procs import START, Program
 from tests.support.stand_in_engine import install_stand_in
 
 CONDA_PLATFORM = "linux-" + platform.machine().removeprefix("x86_")
 # The newest symbol versions of manylinux_2_28 (PEP 600).
 NEWEST_SYMBOLS = {"GLIBC": (2, 28), "GLIBCXX": (3, 4, 24), "CXXABI": (1, 3, 11)}
-
-pytestmark = pytest.mark.nightly
 
 
 def output_of(*command: str | Path, env: dict[str, str] | None = None) -> str:
@@ -64,7 +62,7 @@ def test_build_from_source_works_with_an_old_libstdcxx_on_the_library_path(short
     output_of(akv.with_name("akv-nvme"), "--version", env=variables)
     serve: list[str | Path] = [akv, "serve", "--dir", short_path, "--capacity", "64M"]
     with Program(serve, env=variables) as server:
-        server.wait_line("Ready", START_TIMEOUT)
+        server.wait_line("Ready", START_TIMEOUT, after=START)
         output_of(akv, "replay", "--dir", short_path, "--requests", "10", env=variables)
         server.stop()
 

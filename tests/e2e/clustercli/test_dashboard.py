@@ -28,9 +28,7 @@ from tests.support.blocks import store_blocks
 from tests.support.cli import cli, query, run_cli
 from tests.support.ibsim import simulated_fabric
 from tests.support.prerequisites import require_programs
-from tests.support.procs import Program, python_module, suspend, wait_until
-
-pytestmark = pytest.mark.nightly
+from tests.support.procs import START, Program, python_module, suspend, wait_until
 
 HOSTILE_SUFFIX = "\"'><img src=x>&lt;"
 HOSTILE_SWITCH = "</title><img src=x onerror=alert(1)>"
@@ -74,7 +72,7 @@ def browser() -> Iterator[Browser]:
 @pytest.fixture
 def page(browser: Browser, dashboard: Program, tmp_path: Path) -> Iterator[Page]:
     """The open dashboard. Fails on script errors, policy violations, dialogs and requests to other URLs."""
-    url = dashboard.wait_line("http://").strip()
+    url = dashboard.wait_line("http://", after=START).strip()
     incidents: list[str] = []
     requests: list[str] = []
     with closing(browser.new_page(viewport=VIEWPORT)) as page:
@@ -104,7 +102,7 @@ def hostile(value: Any) -> Any:
 
 
 def test_only_reads_with_the_token_and_a_local_host_are_served(dashboard: Program) -> None:
-    url = urlsplit(dashboard.wait_line("http://").strip())
+    url = urlsplit(dashboard.wait_line("http://", after=START).strip())
 
     def status(path: str, method: str = "GET", host: str = url.netloc) -> int:
         with closing(HTTPConnection(url.netloc, timeout=60)) as connection:
@@ -129,8 +127,8 @@ def test_only_reads_with_the_token_and_a_local_host_are_served(dashboard: Progra
 
 def test_port_is_fixed_unless_it_is_taken() -> None:
     def announced_port(program: Program) -> int | None:
-        tunnel = program.wait_line("ssh -L")
-        port = urlsplit(program.wait_line("http://").strip()).port
+        tunnel = program.wait_line("ssh -L", after=START)
+        port = urlsplit(program.wait_line("http://", after=START).strip()).port
         assert f"ssh -L {port}:127.0.0.1:{port} " in tunnel
         return port
 
@@ -173,12 +171,12 @@ def test_single_server_has_no_cluster_or_fleet_panels(browser: Browser, short_pa
     for drive in drives:
         drive.mkdir()
     with start_akv("serve", "--dir", short_path, "--capacity", "16M", *drives) as server:
-        command = shlex.split(server.wait_line(" dashboard --dir", START_TIMEOUT))
+        command = shlex.split(server.wait_line(" dashboard --dir", START_TIMEOUT, after=START))
         with (
             Program([*command, "--port=0"]) as dashboard,
             closing(browser.new_page(viewport=VIEWPORT)) as page,
         ):
-            page.goto(dashboard.wait_line("http://").strip())
+            page.goto(dashboard.wait_line("http://", after=START).strip())
             expect(page.locator("h2")).to_have_text(["Alarms", "Cache", "Cards", "Gateways"])
             expect(page.locator("#cards")).to_contain_text("healthy")
             expect(page.locator("#connection")).to_have_text("live")

@@ -35,11 +35,9 @@ from tests.support.local_reads import (
 )
 from tests.support.nvme_tcp import Host, Queue
 from tests.support.other_user import open_to_others
-from tests.support.procs import DEFAULT_TIMEOUT, GUARD, python_module
+from tests.support.procs import DEFAULT_TIMEOUT, GUARD, START, python_module
 from tests.support.softcard import Card
 from tests.support.tenant_values import ALICE
-
-pytestmark = pytest.mark.nightly
 
 # A change of user clears the parent-death signal, so the guard sets it again.
 AS_NOBODY = (*GUARD, "--reuid=65534", "--regid=65534", "--clear-groups")
@@ -135,7 +133,7 @@ def test_strangers_lingering_socket_does_not_block_the_card(rig: Rig, in_backlog
             give_away(connection, bytes(20), [lingering_socket(stack)])
         card.resume()
         if not in_backlog:
-            card.wait_event("local_reader_refused")
+            card.wait_event("local_reader_refused", after=START)
         assert Ticket.of(host) == ticket
         assert card.stop() == 0
 

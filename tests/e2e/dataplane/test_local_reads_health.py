@@ -25,7 +25,7 @@ from tests.support.local_reads import (
     write_secrets,
 )
 from tests.support.loop_devices import set_plugged, write_at
-from tests.support.procs import wait_until
+from tests.support.procs import START, wait_until
 from tests.support.tenant_values import ALICE, BOB, CANARY, Tenant
 
 pytestmark = needs_throttles()
@@ -95,10 +95,10 @@ def test_drive_whose_reads_fail_is_reported_and_recovers(rig: Rig) -> None:
     assert not hits(client, ALICE, key, buffer)
     assert metric(gateway, card, "local_read_errors_total") == 1
     assert not client.is_busy(buffer)
-    assert str(drives[1]) in card.wait_event("drive_failed")["error"]
+    assert str(drives[1]) in card.wait_event("drive_failed", after=START)["error"]
 
     set_plugged(drives[1], plugged=True)
-    assert card.wait_event("drive_recovered")["path"] == str(drives[1])
+    assert card.wait_event("drive_recovered", after=START)["path"] == str(drives[1])
     wait_until(lambda: hits_locally(gateway, card, client, ALICE, spared), "a local hit")
     wait_until(lambda: card.stats()["pinned_segments"] == 0, "no segment is pinned")
 

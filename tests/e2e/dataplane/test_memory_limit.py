@@ -15,10 +15,10 @@ from tests.support.blocks import MIB, assert_round_trip, random_keys
 from tests.support.dataplane import Dataplane, TestCard
 from tests.support.memory_cgroup import memory_cgroup
 from tests.support.nvme_wire import Options
-from tests.support.procs import wait_until
+from tests.support.procs import START, wait_until
 from tests.support.softcard import Card, card_cli
 
-pytestmark = [pytest.mark.root, pytest.mark.nightly]
+pytestmark = pytest.mark.root
 
 LIMIT = 1048 * MIB  # exactly three arenas fit
 BLOCK = 2 * MIB
@@ -55,7 +55,9 @@ def test_default_settings_survive_more_load_than_fits(tmp_path: Path, launcher: 
         return hits
 
     with Card(tmp_path / "card", dataplane.host, capacity="1G") as card, dataplane, ExitStack() as clients:
-        warning = dataplane.running.wait_event("Capping shared_memory_size to fit the memory limit")
+        warning = dataplane.running.wait_event(
+            "Capping shared_memory_size to fit the memory limit", after=START
+        )
         assert (warning["memory_limit"], warning["capped"]) == (LIMIT, 3 * ARENA)
         dataplane.apply([TestCard.of(card)])
         writer = clients.enter_context(dataplane.client(tcp=True))

@@ -17,7 +17,7 @@ from akv_client import Client, Status
 
 from tests.support.blocks import MIB, assert_round_trip
 from tests.support.dataplane import Dataplane, TestCard
-from tests.support.procs import DEFAULT_TIMEOUT, wait_until
+from tests.support.procs import DEFAULT_TIMEOUT, START, wait_until
 
 HEADER = struct.Struct("<IIHHIQQ")
 MAGIC = 0x31564B41
@@ -145,7 +145,7 @@ def test_descriptor_exhaustion_only_delays_new_sessions(tmp_path: Path) -> None:
             limit = dataplane.descriptors() + 10
             resource.prlimit(dataplane.running.pid, resource.RLIMIT_NOFILE, (limit, limit))
             flood = [connect(dataplane) for _ in range(40)]
-            dataplane.running.wait_event("accept_paused")
+            dataplane.running.wait_event("accept_paused", after=START)
             assert_round_trip(client)
             time.sleep(0.7)  # Covers several 200 ms retries, which must not be logged.
             assert len(dataplane.running.events("accept_paused")) == 1

@@ -71,7 +71,6 @@ def test_alternating_conversation_crosses_the_network_once(start: Start) -> None
     assert [engine.server.counter("prefix_blocks_copied") for engine in engines] == [2, 2]
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("cards_each", [1, 2])
 def test_rotating_conversation_reaches_each_server_once(start: Start, cards_each: int) -> None:
     engines = start(3, cards_each)
@@ -80,7 +79,6 @@ def test_rotating_conversation_reaches_each_server_once(start: Start, cards_each
     assert [engine.network_values() for engine in engines] == [8, 10, 12]
 
 
-@pytest.mark.nightly
 def test_own_chats_fetch_only_the_shared_system_prompt(start: Start) -> None:
     first, second = start(2)
     first.turn("ss")
@@ -90,7 +88,6 @@ def test_own_chats_fetch_only_the_shared_system_prompt(start: Start) -> None:
     assert second.network_values() == 2
 
 
-@pytest.mark.nightly
 def test_spread_placement_keeps_one_copy(start: Start) -> None:
     engines = start(2, placement="spread")
     assert [engine.turn("ab") for engine in engines * 2] == [0, 2, 2, 2]
@@ -98,7 +95,6 @@ def test_spread_placement_keeps_one_copy(start: Start) -> None:
     assert not any(engine.server.counter("prefix_blocks_copied") for engine in engines)
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("encrypt", [False, True])
 def test_sealed_copies_outlive_their_source(start: Start, tmp_path: Path, encrypt: bool) -> None:
     secret = "ab" * 32
@@ -118,7 +114,6 @@ def test_sealed_copies_outlive_their_source(start: Start, tmp_path: Path, encryp
         first.server.cards[0].stop()
 
 
-@pytest.mark.nightly
 def test_write_rate_limit_sheds_copies_before_new_blocks(start: Start) -> None:
     limit = {"max_write_rate": VALUE // 10, "max_write_burst": 5 * VALUE}
     first, second = start(2, namespaces={"default": limit})
@@ -128,7 +123,6 @@ def test_write_rate_limit_sheds_copies_before_new_blocks(start: Start) -> None:
     assert second.turn("abcdefg") == 7
 
 
-@pytest.mark.nightly
 def test_full_card_evicts_a_copied_dialog_from_its_end(start: Start) -> None:
     first, second = start(2)
     chat = "a" * 12
@@ -141,7 +135,6 @@ def test_full_card_evicts_a_copied_dialog_from_its_end(start: Start) -> None:
     assert 4 <= second.turn(chat) < 12
 
 
-@pytest.mark.nightly
 def test_suspended_peer_costs_only_its_part_of_a_hit(start: Start) -> None:
     first, second = start(2, lookup_timeout_ms=1000)
     first.turn("ab")
@@ -152,7 +145,6 @@ def test_suspended_peer_costs_only_its_part_of_a_hit(start: Start) -> None:
     second.server.cards[0].resume()
 
 
-@pytest.mark.nightly
 def test_worker_takes_only_the_shed_copies_from_its_device(start: Start) -> None:
     first, second = start(2)
     first.turn("abcd")

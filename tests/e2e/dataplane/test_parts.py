@@ -20,8 +20,6 @@ from akv_client.transfer.parts import Part
 from akv.cli.local import LocalCluster
 from bench.chats import BLOCK_TOKENS, generate_chats
 
-pytestmark = pytest.mark.nightly
-
 Prompt = list[bytes]
 
 KIB, MIB = 1 << 10, 1 << 20

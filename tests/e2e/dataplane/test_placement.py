@@ -74,7 +74,6 @@ def deploy(
 
 
 @pytest.mark.parametrize("cards", [4, 8])
-@pytest.mark.nightly
 def test_growing_chats_hit_like_one_unlimited_cache(cards: int) -> None:
     chats = generate_chats()
     with deploy(cards) as deployment:
@@ -84,7 +83,6 @@ def test_growing_chats_hit_like_one_unlimited_cache(cards: int) -> None:
 
 
 @pytest.mark.parametrize(("cards", "max_imbalance", "max_loss"), [(4, 1.2, 0.3), (8, 1.5, 0.2)])
-@pytest.mark.nightly
 def test_chats_behind_a_system_prompt_spread_and_stay_whole(
     cards: int, max_imbalance: float, max_loss: float
 ) -> None:
@@ -111,7 +109,6 @@ def test_chats_behind_a_system_prompt_spread_and_stay_whole(
 
 
 @each_trace("*.jsonl")
-@pytest.mark.nightly
 def test_traces_are_stored_with_little_duplication(trace: Path | None) -> None:
     with deploy(8) as deployment:
         assert deployment.serve(load_prompts(trace, 12_031)) == 0

@@ -2,7 +2,6 @@
 
 from contextlib import ExitStack
 
-import pytest
 from akv_client import Status
 
 from akv.v1.dataplane_pb2 import CardStatus
@@ -11,7 +10,7 @@ from tests.support.blocks import KIB, random_keys, region_buffers
 from tests.support.links import REQUIRES_LINKS
 from tests.support.procs import wait_until
 
-pytestmark = [*REQUIRES_LINKS, pytest.mark.nightly]
+pytestmark = REQUIRES_LINKS
 
 BLOCK = bytes(16 * KIB)
 BLOCKS = 2000  # Per gateway and direction. The link needs 40 s for all of them.

@@ -14,7 +14,7 @@ from tests.support.blocks import KIB, random_keys, region_buffers
 from tests.support.links import REQUIRES_LINKS
 from tests.support.procs import wait_until
 
-pytestmark = [*REQUIRES_LINKS, pytest.mark.nightly]
+pytestmark = REQUIRES_LINKS
 
 RATE = 15e6
 BLOCK_BYTES = 256 * KIB

@@ -14,7 +14,7 @@ from akv.v1.dataplane_pb2 import CardStatus
 from tests.support.addresses import LoopbackNet
 from tests.support.blocks import count_hits, random_keys, region_buffers, store_blocks, store_on_each_card
 from tests.support.dataplane import Dataplane, TestCard
-from tests.support.procs import wait_until
+from tests.support.procs import START, wait_until
 from tests.support.softcard import Card
 
 SERIALS = ("L0P0", "L0P1", "L1P0", "L1P1")
@@ -100,7 +100,7 @@ def test_new_chats_avoid_a_card_that_cannot_write(four: FourCards) -> None:
     chats = [store_blocks(four.client, 2, 100) for _ in range(400)]
     assert all(four.client.match_prefix(list(chat)) == 2 for chat in chats)
     assert (four.status().active, four.status().fault) == (False, "command-errors")
-    assert four.dataplane.running.wait_event("card_circuit_opened")["serial"] == FAULTY
+    assert four.dataplane.running.wait_event("card_circuit_opened", after=START)["serial"] == FAULTY
     four.assert_stays_out_until_cleared()
 
 
@@ -204,7 +204,7 @@ def test_slow_card_delays_only_its_own_chats(four: FourCards) -> None:
 
     four.faulty.fault("io", "delay", "ms=400")
     wait_until(is_slow, "the card to be judged slow")
-    four.dataplane.running.wait_event("card_slow", where=lambda event: event["serial"] == FAULTY)
+    four.dataplane.running.wait_event("card_slow", after=START, where=lambda event: event["serial"] == FAULTY)
     own = dict([next(iter(four.blocks[FAULTY].items()))])
     assert four.client.match_prefix(list(own)) == count_hits(four.client, own) == 1
 
@@ -265,7 +265,7 @@ def test_connection_limit_is_named(
         for _ in range(4 - accepted):
             other_hosts.enter_context(card.host())
         dataplane.apply([TestCard.of(card)], wait_active=False)
-        event = dataplane.running.wait_event("card_state", where=lambda event: event["fault"])
+        event = dataplane.running.wait_event("card_state", after=START, where=lambda event: event["fault"])
         assert event["fault"] == dataplane.card(card.serial).fault == "connection-limit"
         assert "--max-connections" in event["reason"]
         other_hosts.close()

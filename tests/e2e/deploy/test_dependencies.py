@@ -92,7 +92,6 @@ def test_oldest_and_newest_engines_are_checked() -> None:
             assert f"{engine.lower()}=={version}" in RELEASE_DAYS
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("at_release", [True, False], ids=["at-release", "today"])
 @pytest.mark.parametrize("engine", RELEASE_DAYS)
 def test_pip_changes_no_package_of_an_engine(engine: str, at_release: bool, tmp_path: Path) -> None:
@@ -112,7 +111,6 @@ def test_pip_changes_no_package_of_an_engine(engine: str, at_release: bool, tmp_
     assert added & installed.keys() == set()
 
 
-@pytest.mark.nightly
 @pytest.mark.timeout(1800)
 def test_akv_works_at_the_lower_bounds(tmp_path: Path) -> None:
     folder = tmp_path / "oldest"
@@ -141,7 +139,6 @@ def generated_code(folder: Path) -> dict[str, str]:
     return {name: ast.unparse(ast.parse(text)) for name, text in texts.items()}
 
 
-@pytest.mark.nightly
 def test_generator_of_the_lower_bounds_writes_the_same_code(tmp_path: Path) -> None:
     create_environment(tmp_path / "generator")
     python = tmp_path / "generator/bin/python"

@@ -23,7 +23,7 @@ import yaml
 from tests.support.akv_command import START_TIMEOUT
 from tests.support.containerfile import copy_sources
 from tests.support.paths import REPO_ROOT, copy_working_tree
-from tests.support.procs import Program
+from tests.support.procs import START, Program
 from tests.support.stand_in_engine import install_stand_in
 from tools.pack_build import pack
 
@@ -41,7 +41,7 @@ CHART = f"akv-{VERSION}.tgz"
 TOOLS = Path(sys.executable).parent
 SCENARIOS = REPO_ROOT / "tests/e2e/client/engine_scenarios.py"
 
-pytestmark = [pytest.mark.timeout(900), pytest.mark.nightly]
+pytestmark = pytest.mark.timeout(900)
 
 
 def clean_environment() -> dict[str, str]:
@@ -81,7 +81,7 @@ def assert_serves_an_engine(akv: list[str | Path], folder: Path) -> None:
     engine = install_stand_in(folder, "vllm", "0.36.0")
     environment = clean_environment() | {"PYTHONPATH": str(folder), "XDG_CACHE_HOME": str(folder)}
     with Program([*akv, "serve", "--dir", folder / "s", "--capacity", "64M"], env=environment) as server:
-        server.wait_line("Ready", START_TIMEOUT)
+        server.wait_line("Ready", START_TIMEOUT, after=START)
         output = output_of([*akv, "run", "--dir", folder / "s", engine, "serve", "M"], folder, **environment)
         report = json.loads(output)
         assert report["plugins"] == ["akv_client.plugins:observe_vllm"]
@@ -136,7 +136,7 @@ def gateway_socket(installed: Path, short_path: Path) -> Iterator[Path]:
     with Program(
         ["env", "--chdir", short_path, installed / "akv", "serve", *options], env=clean_environment()
     ) as server:
-        server.wait_line("Ready", START_TIMEOUT)
+        server.wait_line("Ready", START_TIMEOUT, after=START)
         yield short_path / "gateway.sock"
 
 

@@ -7,8 +7,6 @@ import pytest
 from tests.support.addresses import LoopbackNet
 from tests.support.guide import follow_guide, open_terminal
 
-pytestmark = pytest.mark.nightly
-
 VARYING = {
     r"^release \S+ \(\S+\)": "RELEASE",
     r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}": "UUID",

@@ -11,6 +11,7 @@ from tests.support.netns_cluster.checks import expect_no_impact, is_stale
 from tests.support.netns_cluster.fixture import CLUSTER, REQUIRES_NETNS, ClusterFixture
 from tests.support.netns_cluster.gateway import is_fresh
 from tests.support.netns_cluster.host import CardSpec, StorageHost
+from tests.support.procs import START
 from tests.support.runbook import follow_runbook
 
 SECURE = True
@@ -18,7 +19,7 @@ SECURE = True
 HOST_SETTINGS = {"AWC_CYCLE_SECONDS": "1"}
 PAUSE_SECONDS = 0.08
 
-pytestmark = [*REQUIRES_NETNS, pytest.mark.timeout(1200), pytest.mark.nightly]
+pytestmark = [*REQUIRES_NETNS, pytest.mark.timeout(1200)]
 
 
 def issue(cluster: ClusterFixture, host: StorageHost, name: str) -> None:
@@ -105,7 +106,9 @@ def test_restore_a_running_cluster_and_then_blank_hosts(cluster: ClusterFixture,
     ):
         runbook.step()
         assert backup.stat().st_mode & 0o777 == 0o600
-        first.running.wait_event("audit", where=lambda event: event["call"].endswith("BackupCluster"))
+        first.running.wait_event(
+            "audit", after=START, where=lambda event: event["call"].endswith("BackupCluster")
+        )
         issue(cluster, first, "after-backup")
         assert "etcdutl" in cli(second, "restore", "--yes", str(with_bad_hash(backup))).err
         assert "after-backup" in issued_names(cluster, second)

@@ -22,8 +22,9 @@ from tests.support.netns_cluster.fixture import (
     empty_cluster,
 )
 from tests.support.netns_cluster.host import CardSpec, StorageHost
+from tests.support.procs import START
 
-pytestmark = [*REQUIRES_NETNS, pytest.mark.nightly]
+pytestmark = REQUIRES_NETNS
 
 # Resolves to every host, like a headless Service.
 SERVICE = "storage.akv.test"
@@ -112,7 +113,7 @@ def test_new_addresses_change_no_member_and_lose_no_block(cluster: ClusterFixtur
             publish_names(cluster, [])
             (gateway,) = cluster.gateways
             assert gateway.control is not None
-            gateway.control.wait_event("Member discovery failed", SETTLE_SECONDS)
+            gateway.control.wait_event("Member discovery failed", SETTLE_SECONDS, after=START)
         publish_names(cluster, hosts)
         # Two hosts take over another's address, and for a while DNS still has the old ones.
         restart_at(cluster, [second.address, third.address, cluster.network.net.host(100)])

@@ -6,8 +6,6 @@ import json
 import time
 from typing import Any
 
-import pytest
-
 from tests.support.netns_cluster.checks import (
     CARD_IN,
     CARD_OUT,
@@ -26,7 +24,7 @@ from tests.support.netns_cluster.gateway import SICK_POLLS
 from tests.support.netns_cluster.host import CardSpec, StorageHost
 from tests.support.softcard import card_cli
 
-pytestmark = list(REQUIRES_NETNS)
+pytestmark = REQUIRES_NETNS
 MONITORED = SECURE = True
 
 VICTIM = "L1P0"
@@ -305,7 +303,6 @@ def test_isolated_host_costs_only_its_own_card(cluster: ClusterFixture) -> None:
         traffic.assert_all_hits()
 
 
-@pytest.mark.nightly
 def test_alarm_names_icmp_if_a_firewall_drops_it(cluster: ClusterFixture) -> None:
     host = cluster.hosts["storage-2"].net
     host.nft(

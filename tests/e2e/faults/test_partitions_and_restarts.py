@@ -18,8 +18,9 @@ from tests.support.netns_cluster.checks import (
 from tests.support.netns_cluster.fixture import CLUSTER, REQUIRES_NETNS, ClusterFixture
 from tests.support.netns_cluster.gateway import is_fresh
 from tests.support.netns_cluster.host import StorageHost, running
+from tests.support.procs import START
 
-pytestmark = [*REQUIRES_NETNS, pytest.mark.nightly]
+pytestmark = REQUIRES_NETNS
 SECURE = True
 
 
@@ -131,7 +132,7 @@ def test_host_booting_with_a_wrong_clock_waits_for_it_to_be_set(cluster: Cluster
     with cluster.traffic() as traffic, expect_no_impact(cluster, traffic):
         host.service.stop()
         host.clock.set(-400 * 86400.0)
-        host.spawn().wait_event("network listeners not started", START_SECONDS)
+        host.spawn().wait_event("network listeners not started", START_SECONDS, after=START)
         assert running(host.service)
         host.clock.set(0)
         cluster.wait_healthy()
@@ -188,7 +189,7 @@ def test_gateways_ignore_a_wiped_host_that_forms_its_own_cluster(cluster: Cluste
             assert gateway.control is not None
             gateway.control.kill()
             gateway.start()
-            gateway.control.wait_event("Member discovery failed")
+            gateway.control.wait_event("Member discovery failed", after=START)
         cluster.wait(lambda: all(map(is_fresh, cluster.gateways)), "the gateways read the original cluster")
         traffic.wait_pass()
         wiped.service.stop()

@@ -5,12 +5,10 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-import pytest
-
 from tests.support.netns_cluster.fixture import REQUIRES_NETNS, ClusterFixture, empty_cluster
 from tests.support.runbook import follow_runbook
 
-pytestmark = [*REQUIRES_NETNS, pytest.mark.nightly]
+pytestmark = REQUIRES_NETNS
 
 BLOCK_PEER_PORT = (
     "table inet filter { chain input { type filter hook input priority 0; tcp dport 2380 drop; }; }"

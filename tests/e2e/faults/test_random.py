@@ -19,7 +19,7 @@ SEED = int(os.environ.get("AKV_FAULT_SEED", "2902"))
 
 MONITORED = SECURE = os.environ.get("AKV_FAULT_FULL") == "1"
 
-pytestmark = [*REQUIRES_NETNS, pytest.mark.timeout(600 + 60 * FAULTS), pytest.mark.nightly]
+pytestmark = [*REQUIRES_NETNS, pytest.mark.timeout(600 + 60 * FAULTS)]
 
 
 def test_no_fault_removes_a_healthy_card(cluster: ClusterFixture) -> None:

@@ -19,8 +19,6 @@ from akv.cli.local.cluster import LocalCluster
 from akv.cli.local.process import Process
 from akv.cli.replay.replayer import block_value
 
-pytestmark = pytest.mark.nightly
-
 KILLS = int(os.environ.get("AKV_TENANT_KILLS", "9"))
 SEED = int(os.environ.get("AKV_FAULT_SEED", "1"))
 BLOCK_BYTES = 32 << 10

@@ -22,7 +22,7 @@ from tests.support.netns_cluster.fixture import REQUIRES_NETNS, ClusterFixture
 from tests.support.netns_cluster.gateway import Gateway
 from tests.support.netns_cluster.host import CardSpec, StorageHost
 
-pytestmark = [*REQUIRES_NETNS, pytest.mark.nightly]
+pytestmark = REQUIRES_NETNS
 SECURE = True
 # Time for a learner to catch up.
 HOST_SETTINGS = {"AWC_LEARNER_SECONDS": "5"}

@@ -14,8 +14,6 @@ from tests.support.cli import cli, query
 from tests.support.fleet_node import FleetNode, empty_environment, fleet_node, site_packages, write_program
 from tests.support.procs import wait_until
 
-pytestmark = pytest.mark.nightly
-
 SECONDS = 120
 SUPPORTED = newest_release("vLLM")
 UNSUPPORTED = "99.0.0"

@@ -22,8 +22,6 @@ from tests.support.procs import Program, python_module
 from tests.support.shards import kill_shards
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.nightly
-
 StartAgent = Callable[[Path, FleetHost], Program]
 
 

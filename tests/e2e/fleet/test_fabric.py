@@ -29,7 +29,7 @@ from tests.support.fleet import FAST, FleetHost, leading
 from tests.support.sysfs import infiniband, write_tree
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.programs("/usr/bin/setpriv", "/usr/bin/iperf3"), pytest.mark.nightly]
+pytestmark = pytest.mark.programs("/usr/bin/setpriv", "/usr/bin/iperf3")
 
 
 @dataclass

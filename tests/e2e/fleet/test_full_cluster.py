@@ -34,10 +34,8 @@ from tests.support.cluster_hosts import (
     join_all,
     wait_leader,
 )
-from tests.support.procs import Program, python_module, wait_until
+from tests.support.procs import START, Program, python_module, wait_until
 from tests.support.shards import ENGINE, kill_shards
-
-pytestmark = pytest.mark.nightly
 
 SECONDS = 60.0
 
@@ -173,7 +171,7 @@ def check_text_output(fleet: FleetFixture) -> None:
         socket.create_connection((address, int(port)), SECONDS) as request,
         Program(python_module("clustercli", *command)) as start,
     ):
-        start.wait_line("scaled down to 1 replicas")
+        start.wait_line("scaled down to 1 replicas", after=START)
         request.close()  # it has kept the shard draining
         assert start.wait_exit() == 0
         assert "Model chat: 1 replicas running" in start.tail()
@@ -211,10 +209,10 @@ def check_logs(fleet: FleetFixture, shard: dict[str, Any]) -> None:
         "--follow",
     )
     with Program(python_module("clustercli", *command)) as follower:
-        follower.wait_line("GET /environment", SECONDS)
+        follower.wait_line("GET /environment", SECONDS, after=START)
         with contextlib.suppress(urllib.error.HTTPError):
             get(shard["address"], "/written-later")
-        follower.wait_line("GET /written-later", SECONDS)
+        follower.wait_line("GET /written-later", SECONDS, after=START)
     refused = run_cli(
         "--host", fleet.live_host().cli_target, "fleet", "nodes", "logs", shard["node_id"], "nothing"
     )

@@ -14,8 +14,6 @@ from tests.support.cli import Outcome, run_cli
 from tests.support.ibsim import SimulatedFabric, simulated_fabric
 from tests.support.procs import wait_until
 
-pytestmark = pytest.mark.nightly
-
 CABLES = [
     ("leaf-1", 1, "gpu-1", 1),
     ("leaf-1", 2, "sm-a", 1),

@@ -3,13 +3,9 @@
 import asyncio
 import os
 
-import pytest
-
 from tests.support.etcd import EtcdCluster
 from tests.support.fleet import SECONDS, leading
 from tests.support.waiting import eventually
-
-pytestmark = pytest.mark.nightly
 
 
 async def test_reconnects_leak_no_tasks_or_descriptors(etcd: EtcdCluster) -> None:

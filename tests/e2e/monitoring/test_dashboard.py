@@ -12,7 +12,6 @@ from string import Template
 from urllib.parse import urlencode
 
 import akv_client
-import pytest
 import yaml
 
 from akv.cli.local import LocalCluster
@@ -21,8 +20,6 @@ from tests.support.akv_command import START_TIMEOUT
 from tests.support.blocks import count_hits, store_blocks
 from tests.support.procs import DEFAULT_TIMEOUT, wait_until
 from tests.support.prometheus import PORT, RULES_FILE, alert_rules, is_ready, scrape_checked, start_prometheus
-
-pytestmark = pytest.mark.nightly
 
 DASHBOARD = json.loads(RULES_FILE.with_name("dashboard.json").read_text())
 VARIABLES = {"job": "akv", "instance": ".+", "__rate_interval": "5m"}

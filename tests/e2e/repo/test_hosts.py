@@ -12,9 +12,9 @@ import pytest
 from akv.fleet.agent.process_id import identify
 from tests.hosts import HostNetwork, NetHost, host_network
 from tests.support.netns_cluster.fixture import REQUIRES_NETNS
-from tests.support.procs import Program, python_environment, wait_until
+from tests.support.procs import START, Program, python_environment, wait_until
 
-pytestmark = [*REQUIRES_NETNS, pytest.mark.nightly]
+pytestmark = REQUIRES_NETNS
 
 PORT, CONTROL_PORT = 4420, 2379
 _LISTEN = """
@@ -45,7 +45,7 @@ def network() -> Iterator[HostNetwork]:
 
 def listen(host: NetHost, port: int) -> Program:
     program = Program(host.command([sys.executable, "-c", _LISTEN, host.address, str(port)]))
-    program.wait_line("listening")
+    program.wait_line("listening", after=START)
     return program
 
 
@@ -88,8 +88,8 @@ def test_hosts_are_unreachable_from_root_namespace(network: HostNetwork) -> None
 
 def test_next_run_cleans_up_after_killed_run(tmp_path: Path) -> None:
     owner = Program([sys.executable, "-c", _OWNER], env=python_environment())
-    namespace = owner.wait_line("namespace ").split()[1]
-    sleeper = int(owner.wait_line("sleeper ").split()[1])
+    namespace = owner.wait_line("namespace ", after=START).split()[1]
+    sleeper = int(owner.wait_line("sleeper ", after=START).split()[1])
     assert Path("/run/netns", namespace).exists()
     owner.kill()  # from now on, a concurrent test may clean up first
     with host_network():
@@ -100,7 +100,7 @@ def test_next_run_cleans_up_after_killed_run(tmp_path: Path) -> None:
 def test_close_kills_all_processes(network: HostNetwork) -> None:
     host = network.add("a")
     program = Program(host.command(["sh", "-c", "echo here; exec sleep 600"]))
-    program.wait_line("here")
+    program.wait_line("here", after=START)
     network.close()
     assert program.wait_exit() == -9
     assert not Path("/run/netns", host.namespace).exists()

@@ -19,7 +19,7 @@ from controlplane.base.server_paths import ServerPaths, is_serving
 from tests.support.akv_command import START_TIMEOUT
 from tests.support.blocks import count_hits, store_blocks
 from tests.support.other_user import BECOME_OTHER, give_away, open_to_others
-from tests.support.procs import Program, python_environment, python_module, wait_until
+from tests.support.procs import START, Program, python_environment, python_module, wait_until
 from tests.support.stand_in_engine import install_stand_in
 
 SMALL = "--capacity=64M"
@@ -75,7 +75,7 @@ class User:
 
     def start_engine(self, *options: object) -> Program:
         engine = self.start("run", *options, *ENGINE)
-        engine.wait_event("started", START_TIMEOUT)
+        engine.wait_event("started", START_TIMEOUT, after=START)
         return engine
 
     def run(self, *arguments: object) -> subprocess.CompletedProcess[str]:
@@ -131,9 +131,9 @@ def test_explicit_server_takes_over_and_the_engine_reconnects(user: User) -> Non
     drive = user.drive("nvme")
     with akv_client.connect(user.paths.gateway_socket, namespace="test", timeout=60) as client:
         server = user.start("serve", drive, SMALL)
-        server.wait_line("Ready", START_TIMEOUT)
+        server.wait_line("Ready", START_TIMEOUT, after=START)
         wait_until(lambda: client.put([b"k" * 32], [b"v"]) == [akv_client.Status.OK], "a store")
-    engine.wait_line("takes over")
+    engine.wait_line("takes over", after=START)
     assert not user.automatic_servers()
     assert list(user.home.rglob("akv.card")) == [drive / "akv.card"]
 
@@ -143,11 +143,12 @@ def test_explicit_server_takes_over_and_the_engine_reconnects(user: User) -> Non
     assert is_serving(user.paths)
 
 
-@pytest.mark.nightly
 def test_eight_engines_share_one_server_until_the_last_is_killed(user: User) -> None:
     engines = [user.start("run", SMALL, *ENGINE) for _ in range(8)]
     for engine in engines:
-        assert engine.wait_event("started", START_TIMEOUT)["socket"] == str(user.paths.gateway_socket)
+        assert engine.wait_event("started", START_TIMEOUT, after=START)["socket"] == str(
+            user.paths.gateway_socket
+        )
     [server] = user.automatic_servers()
     [starter] = [engine for engine in engines if "the cache is in" in engine.read_log()]
     assert json.loads(user.run("status", "--json", "--timeout=60").stdout)["cards"]
@@ -158,14 +159,13 @@ def test_eight_engines_share_one_server_until_the_last_is_killed(user: User) -> 
             engine.kill()
     [card] = [process for process in server.children() if process.name() == "akv-softcard"]
     card.kill()
-    last.wait_line("Process is down")
+    last.wait_line("Process is down", after=START)
     assert user.automatic_servers() == [server]
 
     last.kill()
     user.wait_for_no_process()
 
 
-@pytest.mark.nightly
 def test_output_of_the_first_engine_ends_while_the_server_runs_on(user: User) -> None:
     first = user.start_engine(SMALL)
     user.start_engine()
@@ -181,10 +181,9 @@ def test_output_of_the_first_engine_ends_while_the_server_runs_on(user: User) ->
     assert is_serving(user.paths)
 
 
-@pytest.mark.nightly
 def test_child_of_a_killed_engine_does_not_keep_the_server(user: User) -> None:
     engine = user.start("run", SMALL, sys.executable, "-c", FORKING_JOB)
-    child = psutil.Process(int(engine.wait_line("forked", START_TIMEOUT).split()[1]))
+    child = psutil.Process(int(engine.wait_line("forked", START_TIMEOUT, after=START).split()[1]))
     try:
         engine.send_signal(signal.SIGKILL)
         wait_until(lambda: user.processes() == [child], "the server to stop", START_TIMEOUT)
@@ -192,7 +191,6 @@ def test_child_of_a_killed_engine_does_not_keep_the_server(user: User) -> None:
         child.kill()
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("victim", ["server", "supervisor"])
 def test_engine_outlives_the_server_and_keeps_the_next_one_running(user: User, victim: str) -> None:
     engine = user.start_engine(SMALL)
@@ -202,26 +200,26 @@ def test_engine_outlives_the_server_and_keeps_the_next_one_running(user: User, v
         os.kill(server.pid if victim == "server" else server.ppid(), signal.SIGKILL)
         wait_until(lambda: [process.pid for process in user.processes()] == [engine.pid], "the server to die")
         if victim == "server":
-            engine.wait_line("the cache has stopped")
+            engine.wait_line("the cache has stopped", after=START)
 
         assert user.run("run", *ENGINE[:-1]).returncode == 0
         wait_until(lambda: count_hits(client, blocks) == len(blocks), "all blocks to hit")
     assert engine.running
 
 
-@pytest.mark.nightly
 def test_explicit_server_and_engines_may_start_at_once(user: User) -> None:
     drive = user.drive("nvme")
     engines = [user.start("run", SMALL, *ENGINE) for _ in range(2)]
     server = user.start("serve", drive, SMALL)
-    server.wait_line("Ready", START_TIMEOUT)
+    server.wait_line("Ready", START_TIMEOUT, after=START)
     for engine in engines:
-        assert engine.wait_event("started", START_TIMEOUT)["socket"] == str(user.paths.gateway_socket)
+        assert engine.wait_event("started", START_TIMEOUT, after=START)["socket"] == str(
+            user.paths.gateway_socket
+        )
     assert not user.automatic_servers()
     assert list(user.home.rglob("akv.card")) == [drive / "akv.card"]
 
 
-@pytest.mark.nightly
 def test_advice_for_a_read_only_home_leads_to_a_cache(user: User) -> None:
     directory = user.drive("scratch")
     user.drive(".cache").chmod(0o555)
@@ -233,7 +231,6 @@ def test_advice_for_a_read_only_home_leads_to_a_cache(user: User) -> None:
     assert user.run("run", "--dir", directory, sys.executable, "-c", JOB).stdout == "hit\n"
 
 
-@pytest.mark.nightly
 def test_drive_must_be_that_of_the_running_server(user: User) -> None:
     drive = user.drive("nvme")
     (user.home / "link").symlink_to(drive)
@@ -253,7 +250,6 @@ def test_engine_does_not_start_without_its_server(user: User) -> None:
     assert f"{user.home}/typo does not exist" in refused.stderr
 
 
-@pytest.mark.nightly
 def test_missing_saved_drive_is_an_error(user: User) -> None:
     drive = user.drive("job-1")
     assert user.run("run", "--drive", drive, SMALL, *ENGINE[:-1]).returncode == 0

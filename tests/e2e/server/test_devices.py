@@ -231,7 +231,6 @@ def test_sector_size_is_named_if_it_is_too_large(tmp_path: Path) -> None:
             choose_cards([device], None, tmp_path)
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("size", "offset"),
     [(3 << 30, (3 << 29) + 70_000), (1 << 40, (1 << 30) - 1), (1 << 40, 3 << 38), (1 << 40, (1 << 40) - 1)],
@@ -251,7 +250,6 @@ def test_added_device_gets_the_capacity_of_its_equals(device: Path, tmp_path: Pa
         assert [card.capacity for card in choose_cards([device, added], None, tmp_path)] == [SIZE]
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("fault", ["frozen", "error"])
 def test_file_system_that_stops_writing_is_left_out(device: Path, tmp_path: Path, fault: str) -> None:
     def run(*command: str | Path) -> None:

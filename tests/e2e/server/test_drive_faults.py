@@ -25,9 +25,9 @@ from clustercli.target import Target
 from tests.support.akv_command import START_TIMEOUT, start_akv_as_nobody
 from tests.support.blocks import MIB, store_blocks
 from tests.support.loop_devices import set_plugged
-from tests.support.procs import Program, wait_until
+from tests.support.procs import START, Program, wait_until
 
-pytestmark = [pytest.mark.root, pytest.mark.nightly, pytest.mark.unavailable(unavailable_reason())]
+pytestmark = [pytest.mark.root, pytest.mark.unavailable(unavailable_reason())]
 
 DRIVE_BYTES = 256 * MIB
 # Each block lies on all four drives, and all keys together never fill the card.
@@ -51,7 +51,7 @@ class Rig:
             options.append(f"--drive-wait={drive_wait}")
         with start_akv_as_nobody("serve", *options, launcher=self.throttle.launcher) as server:
             try:
-                server.wait_line("Ready", START_TIMEOUT)
+                server.wait_line("Ready", START_TIMEOUT, after=START)
                 yield server
             finally:
                 print(server.tail(100))
@@ -150,7 +150,7 @@ def test_late_and_pulled_drives_cost_no_blocks(rig: Rig) -> None:
 
     set_plugged(late, plugged=False)
     with ExitStack() as spare, rig.serve() as server, rig.connect() as client:
-        assert str(late) in server.wait_line("NOT SERVING")
+        assert str(late) in server.wait_line("NOT SERVING", after=START)
         set_plugged(late, plugged=True)
         wait_all_hit(client, blocks)
         with verified_load(rig):
@@ -224,7 +224,7 @@ def test_dead_drive_is_dropped_and_it_or_its_replacement_rejoins_the_card(rig: R
     with loop_device(sparse_file(tmp_path / "replacement", 2 * DRIVE_BYTES)) as replacement:
         for drive in (dead, replacement):
             with rig.serve(*others, drive) as server, verified_load(rig):
-                assert "starts empty" in server.wait_line("Card:")
+                assert "starts empty" in server.wait_line("Card:", after=START)
                 assert rig.wait_serving(4) == serial
                 assert not rig.alarms()
 

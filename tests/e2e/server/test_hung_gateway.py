@@ -20,9 +20,9 @@ from tests.support.akv_command import START_TIMEOUT, start_akv_as_nobody
 from tests.support.blocks import MIB, count_hits, region_buffers, store_blocks
 from tests.support.dataplane import TestCard
 from tests.support.local_reads import local_rig
-from tests.support.procs import python_module, wait_until
+from tests.support.procs import START, python_module, wait_until
 
-pytestmark = [pytest.mark.root, pytest.mark.nightly, pytest.mark.programs("mkfs.ext4", "fsfreeze")]
+pytestmark = [pytest.mark.root, pytest.mark.programs("mkfs.ext4", "fsfreeze")]
 
 DRIVE_BYTES = 128 * MIB
 # Each of two cards gets more than the drive's queue holds.
@@ -104,7 +104,7 @@ def test_akv_serve_replaces_it_and_can_stop(drive: FreezableDrive, short_path: P
     socket = str(short_path / "gateway.sock")
     options = ["--dir", short_path, "--drives-per-card=1", f"--capacity={DRIVE_BYTES}"]
     with start_akv_as_nobody("serve", *options, drive.path, short_path) as server:
-        server.wait_line("Ready", START_TIMEOUT)
+        server.wait_line("Ready", START_TIMEOUT, after=START)
         old = find_dataplane(server.pid)
         with akv_client.connect(socket, namespace="test", timeout=60) as client:
             blocks = store_prompts(client)

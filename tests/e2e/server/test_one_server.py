@@ -81,7 +81,6 @@ def test_one_server_guide(drives: tuple[Path, Path], tmp_path: Path) -> None:
 
 
 @pytest.mark.root
-@pytest.mark.nightly
 def test_containers_and_jobs_guide(tmp_path: Path) -> None:
     # Other tiers install the wheels, and run `akv verify` and the script with the real vLLM.
     replace = {

@@ -17,9 +17,9 @@ import pytest
 from tests.hosts import namespace_skip_reason
 from tests.support.akv_command import START_TIMEOUT
 from tests.support.peers import Chat, PeerGroup, PeerServer, peer_group
-from tests.support.procs import wait_until
+from tests.support.procs import START, wait_until
 
-pytestmark = [pytest.mark.nightly, pytest.mark.root, pytest.mark.unavailable(namespace_skip_reason())]
+pytestmark = [pytest.mark.root, pytest.mark.unavailable(namespace_skip_reason())]
 
 CAPACITY = "--capacity=1G"
 BLOCK_SIZES = (256 << 10, 2 << 20, 10 << 20)
@@ -100,7 +100,7 @@ def survive(group: PeerGroup, fault: Fault) -> None:
 def survive_control_failure(group: PeerGroup) -> None:
     first, second, third = group.servers
     group.break_dns()
-    first.program.wait_line("peer-unresolved", START_TIMEOUT)
+    first.program.wait_line("peer-unresolved", START_TIMEOUT, after=START)
     third.stop()
     third.start(*group.options)
     group.wait_connected()

@@ -38,7 +38,6 @@ def test_two_servers_share_their_blocks_and_their_clears(short_path: Path) -> No
         first.wait_restored(second.store())
 
 
-@pytest.mark.nightly
 def test_guide(short_path: Path) -> None:
     """Runs docs/get-started/peers.md on the first server. tests/systemd starts the unit with peers."""
     units = short_path / "etc"
@@ -90,7 +89,6 @@ def _assert_shared_only_with(secret: bytes, writer: PeerServer, reader: PeerServ
         assert chat.restore(client) == 0
 
 
-@pytest.mark.nightly
 def test_turning_sharing_on_and_off_keeps_blocks_and_clears(short_path: Path) -> None:
     with peer_group(short_path, 2) as group:
         first, second = group.servers
@@ -113,7 +111,6 @@ def test_turning_sharing_on_and_off_keeps_blocks_and_clears(short_path: Path) ->
         assert second.restore(shared, "cleared") == shared.blocks
 
 
-@pytest.mark.nightly
 def test_a_server_without_drives_may_start_first_and_without_dns(short_path: Path) -> None:
     with peer_group(short_path, 2) as group:
         first, second = group.servers
@@ -128,7 +125,6 @@ def test_a_server_without_drives_may_start_first_and_without_dns(short_path: Pat
         first.wait_restored(second.store())
 
 
-@pytest.mark.nightly
 def test_status_names_each_mistake(short_path: Path) -> None:
     with peer_group(short_path, 2) as group:
         first, second = group.servers
@@ -151,7 +147,6 @@ def test_status_names_each_mistake(short_path: Path) -> None:
         first.wait_restored(first.store())
 
 
-@pytest.mark.nightly
 def test_each_value_crosses_the_network_once_per_server(short_path: Path) -> None:
     with peer_group(short_path, 3) as group:
         group.start("--capacity=2G")

@@ -20,7 +20,7 @@ from tests.support.addresses import LoopbackNet
 from tests.support.akv_command import START_TIMEOUT, processes_using, start_akv
 from tests.support.blocks import MIB, random_keys
 from tests.support.memory_cgroup import memory_cgroup
-from tests.support.procs import Program, python_module, wait_until
+from tests.support.procs import START, Program, python_module, wait_until
 from tests.support.releases import later_release
 from tests.support.server_drives import drive_file
 from tests.support.softcard import Card
@@ -48,7 +48,7 @@ def test_recovers_from_killed_processes_and_a_missing_drive(short_path: Path) ->
     with start_akv(
         "serve", "--dir", short_path, "--capacity", "16M", "--drives-per-card=1", first, second
     ) as server:
-        server.wait_line("Ready", START_TIMEOUT)
+        server.wait_line("Ready", START_TIMEOUT, after=START)
         with akv_client.connect(socket, namespace="test", strict=True, timeout=60) as client:
             assert client.put(["key"], [b"value"]) == [akv_client.Status.OK]
         children = psutil.Process(server.pid).children()
@@ -63,7 +63,7 @@ def test_recovers_from_killed_processes_and_a_missing_drive(short_path: Path) ->
 
     hidden = second.rename(short_path / "hidden")
     with start_akv("serve", "--dir", short_path) as server:
-        assert str(second) in server.wait_line("NOT SERVING", START_TIMEOUT)
+        assert str(second) in server.wait_line("NOT SERVING", START_TIMEOUT, after=START)
         wait_until(lambda: "missing" in alarm_texts(short_path), "an alarm names the missing drive")
         assert not second.exists()
         hidden.rename(second)
@@ -76,7 +76,7 @@ def test_alarms_name_a_client_of_a_later_release(short_path: Path, tmp_path: Pat
     with start_akv(
         "serve", "--dir", short_path, "--capacity", "16M", drive_file(short_path / "drive")
     ) as server:
-        server.wait_line("Ready", START_TIMEOUT)
+        server.wait_line("Ready", START_TIMEOUT, after=START)
         assert later.use_client(short_path / "gateway.sock", "block")["hits"] == []
         wait_until(lambda: f"the client is akv {later.series} " in alarm_texts(short_path), "the alarm")
 
@@ -90,7 +90,7 @@ def test_an_impostor_on_a_restarting_cards_port_gets_no_block(
         start_akv("serve", *options, drive_file(short_path / "drive")) as server,
         closing(GatewayMonitor(short_path)) as gateway,
     ):
-        server.wait_line("Ready", START_TIMEOUT)
+        server.wait_line("Ready", START_TIMEOUT, after=START)
         [slot] = gateway.plan().slots
         serial, nqn, [path] = slot.card.serial, slot.card.nqn, slot.card.paths
         supervisor = psutil.Process(server.pid)
@@ -122,7 +122,7 @@ def test_processes_share_a_tight_memory_limit(short_path: Path) -> None:
     buffers = [bytearray(len(value)) for _ in keys]
     with memory_cgroup(780 * MIB) as limited:
         with Program([*limited, *serve], name="akv") as server:
-            server.wait_line("Ready", START_TIMEOUT)
+            server.wait_line("Ready", START_TIMEOUT, after=START)
             socket = str(short_path / "gateway.sock")
             with akv_client.connect(socket, namespace="test", strict=True, timeout=60) as client:
                 assert set(client.put(keys, [value] * len(keys))) == {akv_client.Status.OK}

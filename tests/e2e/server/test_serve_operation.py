@@ -18,9 +18,7 @@ from akv.cli.replay.replayer import Replayer
 from controlplane.base.programs import find_program, free_port
 from tests.support.akv_command import START_TIMEOUT, start_akv
 from tests.support.blocks import count_hits, random_keys, store_blocks
-from tests.support.procs import Program, python_environment, python_module
-
-pytestmark = pytest.mark.nightly
+from tests.support.procs import START, Program, python_environment, python_module
 
 # A lookup must not skip the card because the machine is busy.
 PATIENT = {"AKV_CONFIG_LOOKUP_TIMEOUT_MS": "60000"}
@@ -29,7 +27,7 @@ PATIENT = {"AKV_CONFIG_LOOKUP_TIMEOUT_MS": "60000"}
 @contextmanager
 def serving(directory: Path, *options: object) -> Iterator[Program]:
     with start_akv("serve", "--dir", directory, "--capacity", "16M", *options, **PATIENT) as server:
-        server.wait_line("Ready", START_TIMEOUT)
+        server.wait_line("Ready", START_TIMEOUT, after=START)
         yield server
         assert server.stop() == 0
 
@@ -144,7 +142,7 @@ def test_a_full_disk_is_named_and_costs_no_block(small_disk: Path) -> None:
     }
     for fault, fix in fixes.items():
         with unwritable(small_disk, fault), start_akv("serve", "--dir", directory) as server:
-            assert fix in server.wait_line(f"akv: {directory}/", START_TIMEOUT)
+            assert fix in server.wait_line(f"akv: {directory}/", START_TIMEOUT, after=START)
             assert server.wait_exit() == 2
     with serving(directory), connect(directory, "chat") as client:
         assert count_hits(client, blocks) == 4

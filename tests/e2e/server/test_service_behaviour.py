@@ -21,7 +21,7 @@ import pytest
 
 from tests.support.addresses import LoopbackNet
 from tests.support.akv_command import START_TIMEOUT, processes_using, run_akv, start_akv
-from tests.support.procs import GUARD, Program, python_environment, python_module, wait_until
+from tests.support.procs import GUARD, START, Program, python_environment, python_module, wait_until
 
 # Runs `akv`, and signals its process group at the first audit event that contains a text.
 SIGNAL_AT = """
@@ -84,11 +84,11 @@ def dataplane_of(pid: int) -> psutil.Process:
 
 def test_log_and_metrics_after_an_early_sighup(short_path: Path) -> None:
     with signalled_akv(signal.SIGHUP, "typer", *serve(short_path)) as server:
-        server.wait_line("Ready.", START_TIMEOUT)
+        server.wait_line("Ready.", START_TIMEOUT, after=START)
         wait_serving(short_path)
 
         def scrape() -> str:
-            with urlopen(server.wait_line("Metrics:").split()[1], timeout=60) as response:
+            with urlopen(server.wait_line("Metrics:", after=START).split()[1], timeout=60) as response:
                 return str(response.read().decode())
 
         wait_until(lambda: "namespace_puts_total" in scrape(), "the namespace's metrics", every=0.5)
@@ -97,7 +97,7 @@ def test_log_and_metrics_after_an_early_sighup(short_path: Path) -> None:
         assert server.wait_exit() == 0
     lines = [line for line in server.lines if line.startswith("time=")]
     events = [dict(field.split("=", 1) for field in shlex.split(line)) for line in lines]
-    card = "card " + server.wait_line("Card:").split()[1]
+    card = "card " + server.wait_line("Card:", after=START).split()[1]
     assert {event["program"] for event in events} >= {"akv", "akv-dataplane", card}
     warnings = {event["event"] for event in events if event["level"] != "info"}
     assert warnings <= {"Descriptor limit is low"}
@@ -108,9 +108,9 @@ def test_log_and_metrics_after_an_early_sighup(short_path: Path) -> None:
     ("number", "moment"),
     [
         (signal.SIGINT, "typer"),
-        pytest.param(signal.SIGTERM, "typer", marks=pytest.mark.nightly),
-        pytest.param(signal.SIGINT, "akv-softcard', 'inspect", marks=pytest.mark.nightly),
-        pytest.param(signal.SIGINT, "akv_control", marks=pytest.mark.nightly),
+        (signal.SIGTERM, "typer"),
+        (signal.SIGINT, "akv-softcard', 'inspect"),
+        (signal.SIGINT, "akv_control"),
     ],
 )
 def test_a_stop_during_the_start_is_clean(short_path: Path, number: int, moment: str) -> None:
@@ -126,7 +126,6 @@ def test_an_early_ctrl_c_ends_another_command_silently() -> None:
     assert not command.lines
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("nohup", [False, True])
 def test_closing_the_terminal_stops_the_server_except_under_nohup(short_path: Path, nohup: bool) -> None:
     window, terminal = pty.openpty()
@@ -140,7 +139,6 @@ def test_closing_the_terminal_stops_the_server_except_under_nohup(short_path: Pa
         assert server.wait(START_TIMEOUT) == 0
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("reader_stalls", [False, True])
 def test_server_supervises_and_stops_without_a_reader(short_path: Path, reader_stalls: bool) -> None:
     read_end, write_end = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
@@ -156,7 +154,6 @@ def test_server_supervises_and_stops_without_a_reader(short_path: Path, reader_s
             assert server.wait(START_TIMEOUT) == 0
 
 
-@pytest.mark.nightly
 def test_gateway_outlives_a_refused_reload(short_path: Path, loopback_net: LoopbackNet) -> None:
     host = loopback_net.host(2)
     settings = f"metrics: {host}:9557\nbind_address: {host}\nport: 5557\n"
@@ -164,16 +161,18 @@ def test_gateway_outlives_a_refused_reload(short_path: Path, loopback_net: Loopb
     file.write_text(settings)
     options = [*serve(short_path), f"--config={file}"]
     with start_akv(*options) as server:
-        server.wait_line("Ready.", START_TIMEOUT)
+        server.wait_line("Ready.", START_TIMEOUT, after=START)
         dataplane = dataplane_of(server.pid)
         file.write_text(f"{settings}hugepages_size: {1 << 47}")
         assert run_akv(*options, "--validate-config") == 2
         server.send_signal(signal.SIGHUP)
-        assert "hugepages_size" in server.wait_line("Reload failed")
-        assert "hugepages_size" in server.wait_line("alarm=reload-failed")
+        assert "hugepages_size" in server.wait_line("Reload failed", after=START)
+        assert "hugepages_size" in server.wait_line("alarm=reload-failed", after=START)
 
         file.write_text(f"{settings}log_format: json")
         assert run_akv(*options, "--validate-config") == 0
         server.send_signal(signal.SIGHUP)
-        server.wait_event("Configuration reloaded", where=lambda event: event["program"] == "akv-control")
+        server.wait_event(
+            "Configuration reloaded", after=START, where=lambda event: event["program"] == "akv-control"
+        )
         assert dataplane.is_running()

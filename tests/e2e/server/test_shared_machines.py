@@ -17,7 +17,7 @@ import pytest
 from tests.support.akv_command import START_TIMEOUT, processes_using
 from tests.support.blocks import count_hits, store_blocks
 from tests.support.other_user import open_to_others
-from tests.support.procs import Program, python_environment, python_module, wait_until
+from tests.support.procs import START, Program, python_environment, python_module, wait_until
 from tests.support.user_namespace import ENROOT, USER, in_user_namespace
 
 pytestmark = pytest.mark.root
@@ -70,7 +70,7 @@ def test_root_of_a_user_namespace_is_served_like_its_user(short_path: Path) -> N
     container = ["unshare", "--uts", "sh", "-ec", 'hostname node; exec "$@"', "host"]
     container += ["env", "SUDO_GID=1000", *in_user_namespace(ENROOT)]
     with akv(container, home, *SERVE) as server:
-        server.wait_line("Ready", START_TIMEOUT)
+        server.wait_line("Ready", START_TIMEOUT, after=START)
         with connect(home, "node") as client:
             wait_for_hits(client, store_blocks(client, 4))
     foreign = make_home(short_path, USER + 1)
@@ -80,15 +80,14 @@ def test_root_of_a_user_namespace_is_served_like_its_user(short_path: Path) -> N
         assert f"{foreign} belongs to a user outside this user namespace" in refused.read_log()
 
 
-@pytest.mark.nightly
 def test_users_start_at_once_and_keep_their_ports(short_path: Path) -> None:
     homes = {uid: make_home(short_path, uid) for uid in range(USER, USER + 3)}
     with ExitStack() as stack:
         servers = [stack.enter_context(akv(as_user(uid), home, *SERVE)) for uid, home in homes.items()]
         for server in servers:
-            server.wait_line("Ready", START_TIMEOUT)
+            server.wait_line("Ready", START_TIMEOUT, after=START)
             assert "Process is down" not in server.read_log()
-        urls = {server.wait_line("Metrics:").split()[1] for server in servers}
+        urls = {server.wait_line("Metrics:", after=START).split()[1] for server in servers}
         assert len(urls) == len(servers)
         for url in urls:
             urlopen(url, timeout=60).close()
@@ -116,7 +115,6 @@ def is_daemon(process: psutil.Process) -> bool:
         return False
 
 
-@pytest.mark.nightly
 @pytest.mark.programs("bindfs")
 def test_hosts_share_a_home_directory_and_a_renamed_host_keeps_its_blocks(short_path: Path) -> None:
     home = make_home(short_path, USER)
@@ -124,7 +122,7 @@ def test_hosts_share_a_home_directory_and_a_renamed_host_keeps_its_blocks(short_
 
         def serve(host: str, mount: Path) -> tuple[Program, akv_client.Client]:
             server = stack.enter_context(akv(as_user(USER, host), mount, *SERVE))
-            server.wait_line("Ready", START_TIMEOUT)
+            server.wait_line("Ready", START_TIMEOUT, after=START)
             return server, stack.enter_context(connect(mount, host))
 
         first_home = stack.enter_context(network_mount(home, "a"))
@@ -134,7 +132,7 @@ def test_hosts_share_a_home_directory_and_a_renamed_host_keeps_its_blocks(short_
         second, client = serve("second", second_home)
         assert count_hits(client, blocks) == 0
         with akv(as_user(USER, "second"), second_home, "status") as status:
-            status.wait_line(second.wait_line("Card:").split()[1], START_TIMEOUT)
+            status.wait_line(second.wait_line("Card:", after=START).split()[1], START_TIMEOUT, after=START)
         taken = second_home / ".cache/akv/server-first"
         with akv(as_user(USER, "second"), second_home, *SERVE, "--dir", taken) as refused:
             assert refused.wait_exit(START_TIMEOUT) == 2

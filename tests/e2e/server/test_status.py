@@ -21,7 +21,7 @@ import pytest
 from controlplane.base.programs import find_program
 from tests.support.addresses import LoopbackNet
 from tests.support.akv_command import START_TIMEOUT, run_akv, start_akv
-from tests.support.procs import Program, wait_until
+from tests.support.procs import START, Program, wait_until
 from tests.support.softcard import Card
 
 POLL_SECONDS = 0.5
@@ -33,7 +33,7 @@ class Views:
     server: Program
 
     def get(self, path: str) -> tuple[int, str]:
-        url = self.server.wait_line("Metrics:").split()[1].removesuffix("/metrics") + path
+        url = self.server.wait_line("Metrics:", after=START).split()[1].removesuffix("/metrics") + path
         try:
             with urlopen(url, timeout=60) as response:
                 return response.status, response.read().decode()
@@ -70,7 +70,7 @@ def serving(directory: Path, *options: str) -> Iterator[Views]:
     for drive in drives:
         drive.mkdir()
     with start_akv("serve", "--dir", directory, "--capacity=16M", *options, *drives) as server:
-        server.wait_line("Ready.", START_TIMEOUT)
+        server.wait_line("Ready.", START_TIMEOUT, after=START)
         yield Views(directory, server)
 
 
@@ -102,7 +102,6 @@ def test_stalled_drive(short_path: Path) -> None:
         assert "card-sick" not in views.akv("status")[1]
 
 
-@pytest.mark.nightly
 def test_dropped_drive(short_path: Path) -> None:
     drive = short_path / "second/akv.card"
     with serving(short_path, "--drive-wait=1") as views:
@@ -117,7 +116,6 @@ def test_dropped_drive(short_path: Path) -> None:
         assert f"  unused: {drive}\n" in screen
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("argument", "alarm"),
     [
@@ -143,7 +141,6 @@ def test_hung_process(short_path: Path, argument: str, alarm: str) -> None:
         views.wait_log("Alarm ended", alarm)
 
 
-@pytest.mark.nightly
 def test_gateway_without_drives(short_path: Path, tmp_path: Path, loopback_net: LoopbackNet) -> None:
     address = loopback_net.host(1)
     config = short_path / "gateway.yaml"
@@ -151,7 +148,7 @@ def test_gateway_without_drives(short_path: Path, tmp_path: Path, loopback_net: 
         device = {"serial": card.serial, "nqn": card.nqn, "traddr": address, "trsvcid": "4420"}
         config.write_text(json.dumps({"storage_devices": [device]}))
         with start_akv("serve", "--dir", short_path, "--config", config) as server:
-            server.wait_line("Ready.", START_TIMEOUT)
+            server.wait_line("Ready.", START_TIMEOUT, after=START)
             views = Views(short_path, server)
             views.wait_metric("xkv_gateway_storage_group_capacity_bytes{")
             code, screen = views.akv("status")
@@ -164,7 +161,6 @@ def test_gateway_without_drives(short_path: Path, tmp_path: Path, loopback_net: 
             assert f"Card {card.serial}: NOT SERVING" in screen
 
 
-@pytest.mark.nightly
 def test_planned_restart_of_the_gateway_logs_no_critical_alarm(short_path: Path) -> None:
     config = short_path / "gateway.yaml"
     config.write_text("thread_pool_size: 1")

@@ -19,7 +19,7 @@ from akv.server.drive_plan import CARD_FILE
 from controlplane.base.server_paths import ServerPaths
 from tests.support.akv_command import START_TIMEOUT, run_akv, start_akv
 from tests.support.blocks import count_hits, random_keys, store_blocks
-from tests.support.procs import wait_until
+from tests.support.procs import START, wait_until
 from tests.support.volume import Call, NetworkVolume
 
 pytestmark = pytest.mark.programs("cc")
@@ -28,7 +28,7 @@ pytestmark = pytest.mark.programs("cc")
 @contextmanager
 def serving(state: Path, volume: NetworkVolume, *arguments: object) -> Iterator[akv_client.Client]:
     with start_akv("serve", "--dir", state, *arguments, **volume.environment) as server:
-        server.wait_line("Ready", START_TIMEOUT)
+        server.wait_line("Ready", START_TIMEOUT, after=START)
         with akv_client.connect(
             ServerPaths.inside(state).gateway_socket, namespace="n", timeout=60
         ) as client:
@@ -59,10 +59,8 @@ def wait_full(state: Path, client: akv_client.Client, error: int, files: Sequenc
     ("call", "error", "names", "options"),
     [
         ("fdatasync", errno.EDQUOT, "a", ()),
-        pytest.param("pwritev", errno.ENOSPC, "a", (), marks=pytest.mark.nightly),
-        pytest.param(
-            "pwritev", errno.EDQUOT, "ab", ("--capacity=1G", "--drive-wait=1"), marks=pytest.mark.nightly
-        ),
+        ("pwritev", errno.ENOSPC, "a", ()),
+        ("pwritev", errno.EDQUOT, "ab", ("--capacity=1G", "--drive-wait=1")),
     ],
 )
 def test_full_volume_serves_its_hits_and_stores_again(

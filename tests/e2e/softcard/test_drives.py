@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.addresses import LoopbackNet
-from tests.support.procs import Program, wait_until
+from tests.support.procs import START, Program, wait_until
 from tests.support.softcard import Card, card_cli, list_cards, softcard_program
 
 VALUE = random.Random(0).randbytes(200_000)
@@ -45,7 +45,7 @@ def test_card_names_the_drive_that_it_waits_for_and_stops_meanwhile(
     "fault",
     [
         "file-write error",
-        pytest.param("file-read hang", marks=pytest.mark.nightly),
+        "file-read hang",
     ],
 )
 def test_card_drops_a_bad_drive_and_starts_empty_on_the_others(
@@ -57,7 +57,7 @@ def test_card_drops_a_bad_drive_and_starts_empty_on_the_others(
             assert host.queue().store(b"key", VALUE).status == 0
         assert all(drive["bytes_written"] > len(VALUE) / 4 for drive in card.stats()["drives"])
         card.fault(*fault.split(), "drive=1")
-        assert card.wait_event("drive_dropped")["path"] == f"{tmp_path}/drive1"
+        assert card.wait_event("drive_dropped", after=START)["path"] == f"{tmp_path}/drive1"
         assert card.wait_exit() == os.EX_TEMPFAIL
 
     with Card(tmp_path, loopback_net.host(1), capacity="8M", extra=options) as card, card.host() as host:

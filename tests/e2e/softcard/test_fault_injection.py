@@ -10,7 +10,7 @@ from tests.support import nvme_tcp as nvme
 from tests.support.addresses import LoopbackNet
 from tests.support.nvme_tcp import Host, Queue
 from tests.support.nvme_wire import Options, ProtocolError
-from tests.support.procs import wait_until
+from tests.support.procs import START, wait_until
 from tests.support.softcard import Card, card_cli
 
 VALUE = bytes(range(256)) * 40
@@ -138,8 +138,8 @@ class TestCommandLine:
         }
         assert card.fault("clear") == {"cleared": 1}
         assert card.fault("list") == {"faults": []}
-        card.wait_event("fault_set")
-        card.wait_event("faults_cleared")
+        card.wait_event("fault_set", after=START)
+        card.wait_event("faults_cleared", after=START)
 
     @pytest.mark.parametrize(
         ("words", "message"),

@@ -18,7 +18,7 @@ from tests.support import nvme_tcp as nvme
 from tests.support.addresses import LoopbackNet
 from tests.support.nvme_tcp import Queue
 from tests.support.nvme_wire import CMD, Options
-from tests.support.procs import wait_until
+from tests.support.procs import START, wait_until
 from tests.support.softcard import Card, softcard_program
 
 MIB = 1 << 20
@@ -73,7 +73,7 @@ def test_connect_beyond_the_limit_is_answered_and_logged(tmp_path: Path, loopbac
             assert surplus.connect(card.nqn, qid=2, cntlid=host.cntlid).code == CONTROLLER_BUSY
             assert {connect_status(card) for _ in range(2 * RESERVE)} == {CONTROLLER_BUSY}
             assert queue.exist(b"key") == nvme.KEY_ABSENT
-        logged = card.wait_event("connection_limit_reached")
+        logged = card.wait_event("connection_limit_reached", after=START)
         assert logged["max_connections"] == 2
         assert "--max-connections" in logged["remedy"]
         card.wait_connections(0)
@@ -88,7 +88,7 @@ def test_limit_shrinks_to_the_open_file_limit(
     wrapper.chmod(0o755)
     monkeypatch.setenv("AKV_SOFTCARD", str(wrapper))
     card = stack.enter_context(Card(tmp_path, loopback_net.host(1), extra=("--threads", "3", *NO_TIMEOUTS)))
-    assert card.wait_event("descriptor_limit_low")["max_connections"] == 10
+    assert card.wait_event("descriptor_limit_low", after=START)["max_connections"] == 10
     for _ in range(10):
         stack.enter_context(card.host())
     for _ in range(200):

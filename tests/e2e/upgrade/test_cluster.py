@@ -11,8 +11,6 @@ from tests.support.cli import cli, query
 from tests.support.procs import wait_until
 from tests.support.releases import THIS, Build, adjacent_builds, later_release, wait_log
 
-pytestmark = pytest.mark.nightly
-
 
 @pytest.fixture(scope="module")
 def distant(tmp_path_factory: pytest.TempPathFactory) -> Build:

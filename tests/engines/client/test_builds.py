@@ -20,8 +20,6 @@ from tests.support.fork_server import ForkServer, run_fork_server
 from tests.support.paths import REPO_ROOT
 from tests.support.vllm_testbed import CHUNK, VllmTestbed
 
-pytestmark = pytest.mark.nightly
-
 ENVIRONMENT = ENGINE_PYTHON.parents[1]
 NEWEST = release_numbers(newest_release("vLLM"))[1]
 UNNUMBERED = "0.1.dev15830"

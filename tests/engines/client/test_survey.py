@@ -2,11 +2,7 @@
 
 import subprocess
 
-import pytest
-
 from bench.vllm.server import ENGINE_PYTHON
-
-pytestmark = pytest.mark.nightly
 
 CHECKS = """
 from unittest.mock import Mock, patch

@@ -8,7 +8,7 @@ from bench.vllm.emulated.layouts import DEEPSEEK_V4, DENSE, RECURRENT, WINDOW, L
 from tests.support.emulated_replica import LORA_FLAGS
 from tests.support.emulated_testbed import EmulatedTestbed
 
-pytestmark = [pytest.mark.nightly, pytest.mark.usefixtures("always_load")]
+pytestmark = pytest.mark.usefixtures("always_load")
 
 
 @pytest.mark.parametrize(

@@ -22,7 +22,7 @@ SHORT_STEPS = {"max_num_batched_tokens": 300, "max_model_len": 32_768}
     ("block", "step", "decodes", "threshold"),
     [
         (544, 8192, 0, 0),
-        pytest.param(544, 8192, 33, 0, marks=pytest.mark.nightly),
+        (544, 8192, 33, 0),
         (544, 2048, 0, 0),
         (544, 16_384, 0, 0),
         (1024, 4096, 2, 0),

@@ -48,10 +48,7 @@ def test_prefill_engine_caches_disaggregated_requests(testbed: EmulatedTestbed) 
     ("layout", "batches"),
     [
         ("dense", 10),
-        *(
-            pytest.param(layout, 100, marks=pytest.mark.nightly)
-            for layout in ("dense", "window", "recurrent")
-        ),
+        *((layout, 100) for layout in ("dense", "window", "recurrent")),
     ],
 )
 def test_random_fields_raise_nothing(testbed: EmulatedTestbed, layout: str, batches: int) -> None:

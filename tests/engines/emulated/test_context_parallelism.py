@@ -15,12 +15,10 @@ TWO_RANKS = {"decode_context_parallel_size": 2}
     ("layout", "ranks"),
     [
         pytest.param(MLA, 2, id="mla"),
-        pytest.param(MLA, 4, id="mla-tp4", marks=pytest.mark.nightly),
-        pytest.param(DENSE.with_config(num_key_value_heads=2), 4, id="gqa", marks=pytest.mark.nightly),
-        pytest.param(DEEPSEEK_V32, 2, id="deepseek_v32", marks=pytest.mark.nightly),
-        pytest.param(
-            RECURRENT.with_config(num_key_value_heads=1), 2, id="recurrent", marks=pytest.mark.nightly
-        ),
+        pytest.param(MLA, 4, id="mla-tp4"),
+        pytest.param(DENSE.with_config(num_key_value_heads=2), 4, id="gqa"),
+        pytest.param(DEEPSEEK_V32, 2, id="deepseek_v32"),
+        pytest.param(RECURRENT.with_config(num_key_value_heads=1), 2, id="recurrent"),
     ],
 )
 def test_prompt_is_restored(testbed: EmulatedTestbed, layout: Layout, ranks: int) -> None:
@@ -33,7 +31,6 @@ def test_prompt_is_restored(testbed: EmulatedTestbed, layout: Layout, ranks: int
     testbed.assert_clean(reader)
 
 
-@pytest.mark.nightly
 def test_engines_that_divide_the_tokens_differently_share_nothing(testbed: EmulatedTestbed) -> None:
     prompt = testbed.tokens(STORED + 5)
     for flags in ({}, TWO_RANKS, TWO_RANKS | {"cp_kv_cache_interleave_size": 16}):
@@ -43,7 +40,6 @@ def test_engines_that_divide_the_tokens_differently_share_nothing(testbed: Emula
         assert engine.complete(prompt).cached_tokens == STORED
 
 
-@pytest.mark.nightly
 def test_restores_that_fit_on_the_device_run_together(testbed: EmulatedTestbed) -> None:
     # Each restore takes 16 blocks of 256 tokens, and 3 recurrent states.
     layout = replace(RECURRENT.with_config(num_key_value_heads=1), block_size=128)

@@ -17,7 +17,6 @@ if TYPE_CHECKING:
 STORED = 2048
 # More steps than a load needs for its lookup, reads and broadcasts, unless the machine is busy.
 LOAD_STEPS = 16
-nightly = pytest.mark.nightly
 
 
 def stored_prompt(testbed: EmulatedTestbed, engine: Engine, tokens: int = STORED) -> list[int]:
@@ -31,10 +30,10 @@ def stored_prompt(testbed: EmulatedTestbed, engine: Engine, tokens: int = STORED
     ("layout", "ranks", "flags"),
     [
         ("deepseek_v32", 4, {}),
-        pytest.param("mla", 8, {}, marks=nightly),
-        pytest.param("mla", 2, {"pipeline_parallel_size": 2}, marks=nightly),
-        pytest.param("mla", 2, {"async_scheduling": False}, marks=nightly),
-        pytest.param("deepseek_v4", 4, {"max_num_batched_tokens": 256}, marks=nightly),
+        ("mla", 8, {}),
+        ("mla", 2, {"pipeline_parallel_size": 2}),
+        ("mla", 2, {"async_scheduling": False}),
+        ("deepseek_v4", 4, {"max_num_batched_tokens": 256}),
     ],
     ids=str,
 )
@@ -52,7 +51,6 @@ def test_ranks_read_as_much_as_one_rank(
     assert read_bytes[0] == read_bytes[1]
 
 
-@nightly
 @pytest.mark.parametrize("layout", ["mla", "deepseek_v4"])
 def test_one_rank_fails_a_read(testbed: EmulatedTestbed, layout: str) -> None:
     engine = testbed.engine(LAYOUTS[layout], ranks=4, flags={"max_num_batched_tokens": 256})
@@ -63,14 +61,12 @@ def test_one_rank_fails_a_read(testbed: EmulatedTestbed, layout: str) -> None:
     testbed.assert_clean(engine)
 
 
-@nightly
 def test_failed_load_keeps_the_prefix_that_all_ranks_have_read(testbed: EmulatedTestbed) -> None:
     engine = testbed.engine(MLA, ranks=4, setup="tests.support.emulated_hooks:fail_last_batch_last")
     assert engine.complete(stored_prompt(testbed, engine)).external_tokens == STORED * 3 // 4
     testbed.assert_clean(engine)
 
 
-@nightly
 @pytest.mark.parametrize("event", ["abort", "reset", "sleep"])
 @pytest.mark.parametrize("is_busy", [False, True], ids=["idle", "busy"])
 def test_event_in_each_step_of_a_load(testbed: EmulatedTestbed, event: str, is_busy: bool) -> None:
@@ -94,7 +90,6 @@ def test_event_in_each_step_of_a_load(testbed: EmulatedTestbed, event: str, is_b
     testbed.assert_clean(engine)
 
 
-@nightly
 def test_requests_with_one_prefix_wait_for_its_broadcast(testbed: EmulatedTestbed) -> None:
     engine = testbed.engine(MLA, ranks=2)
     engine.complete_all([stored_prompt(testbed, engine)] * 4)
@@ -102,7 +97,6 @@ def test_requests_with_one_prefix_wait_for_its_broadcast(testbed: EmulatedTestbe
     assert metrics["akv_load_bytes"] == metrics["akv_store_bytes"]
 
 
-@nightly
 @pytest.mark.parametrize(
     ("bug", "error"), [("skip_broadcasts_on_one_rank", CollectiveError), ("skip_broadcasts", WrongKvError)]
 )

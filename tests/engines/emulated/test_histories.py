@@ -43,7 +43,7 @@ DIVIDED_LOAD_SCENARIOS = (
     Scenario("deepseek_v32", ranks=4, chunk_tokens=128, synchronous=True),
     Scenario("deepseek_v4", ranks=2, chunk_tokens=1),
 )
-NIGHTLY_SEEDS = range(100, 116)
+RANDOM_SEEDS = range(100, 116)
 
 
 def scenarios() -> Iterator[Scenario]:
@@ -66,9 +66,9 @@ def cluster() -> Iterator[LocalCluster]:
     "scenario",
     [
         *scenarios(),
-        *(pytest.param(scenario, marks=pytest.mark.nightly) for scenario in CONTEXT_PARALLEL_SCENARIOS),
-        *(pytest.param(scenario, marks=pytest.mark.nightly) for scenario in DIVIDED_LOAD_SCENARIOS),
-        *(pytest.param(Scenario.from_seed(seed), marks=pytest.mark.nightly) for seed in NIGHTLY_SEEDS),
+        *CONTEXT_PARALLEL_SCENARIOS,
+        *DIVIDED_LOAD_SCENARIOS,
+        *(Scenario.from_seed(seed) for seed in RANDOM_SEEDS),
     ],
     ids=str,
 )
@@ -90,7 +90,6 @@ def test_history(testbed: EmulatedTestbed, scenario: Scenario) -> None:
     testbed.cluster.wait_until(restores_a_long_prompt, "the engine to cache again")
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("bug", "scenario"),
     [

@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from bench.vllm.emulated.engine import Engine
 
 pytestmark = [
-    pytest.mark.nightly,
     *REQUIRES_LINKS,
     pytest.mark.parametrize("layout", ["dense", "mla", "window", "recurrent"]),
 ]

@@ -41,7 +41,6 @@ def start(
     )
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize(("ranks", "stages"), [(2, 1), (1, 2), (2, 2)])
 @pytest.mark.parametrize("layout", ["dense", "mla", "window", "late_window", "recurrent"])
 def test_each_turn_is_restored(
@@ -68,7 +67,6 @@ def test_mla_is_written_once_on_each_node(testbed: EmulatedTestbed, second_cache
     assert engine.stats().metrics["akv_load_bytes"] == 4 * STORED // MLA.block_size * engine.block_bytes()
 
 
-@pytest.mark.nightly
 def test_both_nodes_may_write_mla_to_the_same_cards(testbed: EmulatedTestbed) -> None:
     engine = start(testbed, testbed.cluster, MLA, ranks=2, stages=1)
     prompts = [testbed.tokens(STORED + 5) for _ in range(16)]

@@ -71,7 +71,6 @@ def test_restores_queue_by_card_and_outlast_the_timeout(
     testbed.assert_clean(engine)
 
 
-@pytest.mark.nightly
 def test_hit_in_the_cpu_tier_does_not_wait_for_its_busy_card(
     testbed: EmulatedTestbed, cluster: ShapedCluster
 ) -> None:
@@ -189,7 +188,6 @@ def test_restore_is_not_searched_again_in_every_step(
     assert engine.stats().metrics["akv_lookup_blocks"] - searched == 10
 
 
-@pytest.mark.nightly
 def test_ranks_that_divide_a_load_measure_the_whole_card(
     testbed: EmulatedTestbed, cluster: ShapedCluster
 ) -> None:

@@ -15,8 +15,6 @@ from tests.support.emulated_testbed import FULL_STAGING, EmulatedTestbed
 from tests.support.engine_testbed import ALWAYS_LOAD, GATEWAY_SETTINGS
 from tests.support.own_cards import Server, run_servers
 
-pytestmark = pytest.mark.nightly
-
 TURN = 512
 ALL_LAYOUTS = pytest.mark.parametrize("layout", ["dense", "mla", "window", "recurrent"])
 

@@ -74,7 +74,6 @@ def test_batch_reuses_the_documents_that_it_has_stored(testbed: EmulatedTestbed)
     testbed.assert_clean(engine)
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize(("layout", "chunk"), [("dense", CHUNK), ("window", CHUNK), ("recurrent", 64)])
 def test_request_gets_what_another_engine_stored_meanwhile(
     testbed: EmulatedTestbed, layout: str, chunk: int
@@ -102,7 +101,6 @@ def test_request_that_did_not_fit_is_looked_up_again(testbed: EmulatedTestbed) -
     assert cached_tokens(engine) == [5 * CHUNK]
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("fault", ["suspend", "kill"])
 def test_request_outlasts_an_outage_of_the_gateway(testbed: EmulatedTestbed, fault: str) -> None:
     namespace = uuid4().hex
@@ -121,7 +119,6 @@ def test_request_outlasts_an_outage_of_the_gateway(testbed: EmulatedTestbed, fau
     assert cached_tokens(engine) == [2 * CHUNK]
 
 
-@pytest.mark.nightly
 def test_request_outlasts_the_hash_of_the_checkpoint(testbed: EmulatedTestbed) -> None:
     engine = testbed.engine(
         DENSE,
@@ -140,7 +137,6 @@ def test_request_outlasts_the_hash_of_the_checkpoint(testbed: EmulatedTestbed) -
     assert engine.complete(prompt).cached_tokens == 2 * CHUNK
 
 
-@pytest.mark.nightly
 def test_misses_keep_their_order_and_share_their_refreshes(testbed: EmulatedTestbed) -> None:
     engine = testbed.engine(DENSE, flags={"max_num_batched_tokens": 4096}, role="kv_consumer", gpu=SLOW_STEPS)
     with testbed.expect_misses(lookup=64):
@@ -154,7 +150,7 @@ def test_misses_keep_their_order_and_share_their_refreshes(testbed: EmulatedTest
     assert engine.stats().metrics["akv_lookup_seconds_count"] <= 64 + 16
 
 
-@pytest.mark.parametrize("miss_every", [0, pytest.param(3, marks=pytest.mark.nightly)])
+@pytest.mark.parametrize("miss_every", [0, 3])
 def test_loads_behind_a_full_batch_preempt_nothing(testbed: EmulatedTestbed, miss_every: int) -> None:
     # The device holds four whole requests, or six prompts.
     flags = {"max_num_seqs": 4, "max_model_len": 1024}
@@ -171,7 +167,6 @@ def test_loads_behind_a_full_batch_preempt_nothing(testbed: EmulatedTestbed, mis
     testbed.assert_clean(engine)
 
 
-@pytest.mark.nightly
 def test_hits_with_a_place_in_the_batch_reserve_nothing_for_their_replies(testbed: EmulatedTestbed) -> None:
     # The device holds three prompts with room to grow, but only one reply of `max_tokens`.
     engine = testbed.engine(DENSE, blocks=46, flags={"max_model_len": 1024}, gpu=SLOW_STEPS)
@@ -187,7 +182,6 @@ def test_hits_with_a_place_in_the_batch_reserve_nothing_for_their_replies(testbe
             engine.step()
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("layout", ["dense", "window"])
 def test_work_per_step_is_linear_in_the_queue(testbed: EmulatedTestbed, layout: str) -> None:
     gpu = Gpu(checks=False, poll_seconds=0.02)

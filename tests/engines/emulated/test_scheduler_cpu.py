@@ -2,12 +2,8 @@
 
 from pathlib import Path
 
-import pytest
-
 from bench.__main__ import main
 from bench.results import Result
-
-pytestmark = pytest.mark.nightly
 
 
 def test_quick_run(tmp_path: Path) -> None:

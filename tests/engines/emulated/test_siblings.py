@@ -73,7 +73,6 @@ def test_old_blocks_of_the_tier_reach_no_card(testbed: EmulatedTestbed, change: 
     change_behind_the_tier(testbed, change, "tests.support.emulated_hooks:keep_hashes_in_the_tier")
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("change", ["weights", "adapter"])
 @pytest.mark.parametrize("bug", ["store_what_a_sibling_knows_by_old_hashes", "continue_from_stale_blocks"])
 def test_planted_bug_is_caught(testbed: EmulatedTestbed, change: str, bug: str) -> None:

@@ -39,7 +39,6 @@ def test_reset_succeeds_and_spoils_no_store_in_flight(
     reset_during_a_store(testbed, layout, blocks, PATIENT)
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("bug", ["store_without_holding_blocks", "reset_without_taking_blocks_again"])
 def test_planted_bug_is_caught(testbed: EmulatedTestbed, bug: str) -> None:
     with pytest.raises(WrongKvError):
@@ -67,9 +66,7 @@ def test_busy_engine_on_a_full_device_loses_no_store(
 
 
 @small_devices
-@pytest.mark.parametrize(
-    "fault", ["store hang", pytest.param("store delay ms=1500", marks=pytest.mark.nightly)]
-)
+@pytest.mark.parametrize("fault", ["store hang", "store delay ms=1500"])
 def test_engine_takes_its_blocks_back_from_a_slow_card(
     testbed: EmulatedTestbed, layout: str, blocks: int, fault: str
 ) -> None:

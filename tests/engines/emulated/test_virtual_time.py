@@ -94,21 +94,18 @@ def test_engines_of_one_simulation_share_their_blocks(run: Run) -> None:
     assert figures[COMPUTED] < 20
 
 
-@pytest.mark.nightly
 def test_no_store_is_lost_without_a_cpu_tier(run: Run) -> None:
     # The simulation also fails by itself if the warm-up loses a store.
     figures = run("one-server", tier_gib=0, seconds=40)
     assert figures[COMPUTED] < 20
 
 
-@pytest.mark.nightly
 def test_filesystem_tier_restores_what_the_cpu_tier_has_evicted(run: Run) -> None:
     with_files = run("one-server", system=FILESYSTEM_TIER, tier_gib=600, seconds=60)
     without_files = run("one-server", system=CPU_TIER, tier_gib=600, seconds=60)
     assert with_files[COMPUTED] < without_files[COMPUTED] / 2
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("system", DISK_CACHES)
 def test_vllms_disk_caches_restore_without_a_cpu_tier(run: Run, system: str) -> None:
     figures = run("one-server", system=system, tier_gib=0, seconds=40)
@@ -116,25 +113,21 @@ def test_vllms_disk_caches_restore_without_a_cpu_tier(run: Run, system: str) -> 
     assert figures[WRITTEN] > 0
 
 
-@pytest.mark.nightly
 def test_only_a_case_that_charges_cpu_time_reports_waiting_gpus(run: Run) -> None:
     assert GPU_WAIT in run("small-blocks", users=3, tier_gib=160, seconds=60)
     assert GPU_WAIT not in run("one-server", users=3, tier_gib=160, seconds=60)
 
 
-@pytest.mark.nightly
 def test_vllms_tiers_refuse_blocks_that_they_would_pad(run: Run) -> None:
     with pytest.raises(ValueError, match="pad"):
         run("one-server", system=CPU_TIER, block_tokens=64, tier_gib=160)
 
 
-@pytest.mark.nightly
 def test_same_setup_gives_the_same_figures(run: Run) -> None:
     first, second = (run("slow-cards", users=6, engines=2, seconds=80) for _ in range(2))
     assert first == second
 
 
-@pytest.mark.nightly
 def test_quick_benchmark_measures_every_system(emulator: Emulator) -> None:
     result = Result(suite="agents", quick=True)
     agents.measure(emulator, result, seeds=1, trace=None, quick=True)
@@ -145,7 +138,6 @@ def test_quick_benchmark_measures_every_system(emulator: Emulator) -> None:
     assert "hybrid" in report.tables(result)
 
 
-@pytest.mark.nightly
 def test_quick_host_memory_benchmark_has_no_filesystem_tier_without_a_cpu_tier(emulator: Emulator) -> None:
     result = Result(suite="host-memory", quick=True)
     host_memory.measure(emulator, result, seeds=1, trace=None, quick=True)

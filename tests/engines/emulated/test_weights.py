@@ -72,12 +72,12 @@ def start_history(
     "scenario",
     [
         Scenario("dense", chunk_tokens=64, tier=True),
-        pytest.param(Scenario("dense"), marks=pytest.mark.nightly),
-        pytest.param(Scenario("mla", ranks=2, chunk_tokens=1, late_flush=True), marks=pytest.mark.nightly),
-        pytest.param(Scenario("odd_window", ranks=2, chunk_tokens=128), marks=pytest.mark.nightly),
-        pytest.param(Scenario("window", tier=True, late_flush=True), marks=pytest.mark.nightly),
-        pytest.param(Scenario("recurrent", chunk_tokens=1, tier=True), marks=pytest.mark.nightly),
-        pytest.param(Scenario("recurrent", ranks=2, chunk_tokens=1), marks=pytest.mark.nightly),
+        Scenario("dense"),
+        Scenario("mla", ranks=2, chunk_tokens=1, late_flush=True),
+        Scenario("odd_window", ranks=2, chunk_tokens=128),
+        Scenario("window", tier=True, late_flush=True),
+        Scenario("recurrent", chunk_tokens=1, tier=True),
+        Scenario("recurrent", ranks=2, chunk_tokens=1),
     ],
     ids=str,
 )
@@ -93,7 +93,6 @@ def test_history(testbed: EmulatedTestbed, scenario: Scenario) -> None:
         testbed.assert_clean(replica.engine)
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize(
     "bug",
     [
@@ -222,7 +221,6 @@ def test_adapter_that_changes_under_a_request_spoils_no_block(testbed: EmulatedT
     assert read_adapter_again_during_a_prefill(testbed) <= 4 * STEP_TOKENS
 
 
-@pytest.mark.nightly
 @pytest.mark.usefixtures("small_chunks")
 def test_store_after_an_adapter_changed_is_caught(testbed: EmulatedTestbed) -> None:
     with pytest.raises(WrongKvError):

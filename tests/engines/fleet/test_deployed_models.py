@@ -21,8 +21,6 @@ from tests.support.procs import wait_until
 from tests.support.sglang_server import SglangServer
 from tests.support.vllm_testbed import BLOCK, SERVER_ENVIRONMENT
 
-pytestmark = pytest.mark.nightly
-
 SECONDS = 900
 ENGINES = ENGINE_PYTHON.parents[1]
 # Repeats the setup of `tests.support.sglang_main`, for a command that does not run that module.

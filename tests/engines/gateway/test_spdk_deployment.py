@@ -23,7 +23,7 @@ from tests.support.procs import wait_until
 from tests.support.softcard import Card, list_cards
 from tests.support.vllm_testbed import BLOCK
 
-pytestmark = [needs_spdk, pytest.mark.nightly]
+pytestmark = needs_spdk
 CARDS = 2
 
 

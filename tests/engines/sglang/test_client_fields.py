@@ -15,8 +15,6 @@ from tests.support.engine_testbed import EngineTestbed, assert_same_output
 from tests.support.fork_server import ForkServer
 from tests.support.sglang_server import CACHE_FLAGS, SglangServer
 
-pytestmark = pytest.mark.nightly
-
 SECTIONS = read_classification(Path(__file__).with_name("request_fields.txt"))
 FIELDS = [name for names in SECTIONS.values() for name in names]
 VALUES: list[object] = ["", "x", "\ud800", "\0|akv:", -1000, 2**70, True, [], ["x"], [1], {"id": "x"}]

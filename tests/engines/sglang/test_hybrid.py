@@ -11,8 +11,6 @@ from tests.support.engine_testbed import EngineTestbed, assert_same_output
 from tests.support.fork_server import ForkServer
 from tests.support.sglang_server import CACHE_FLAGS, PAGES, SglangServer
 
-pytestmark = pytest.mark.nightly
-
 FLAGS = {
     "gemma3": ["--tp-size=2"],
     "qwen3_next": ["--max-mamba-cache-size=16", '--json-model-override-args={"full_attention_interval": 4}'],

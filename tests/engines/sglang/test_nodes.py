@@ -12,8 +12,6 @@ from tests.support.engine_testbed import GATEWAY_SETTINGS, EngineTestbed
 from tests.support.fork_server import ForkServer
 from tests.support.sglang_server import CACHE_FLAGS, SglangServer
 
-pytestmark = pytest.mark.nightly
-
 
 @pytest.mark.parametrize("parallelism", ["tp", "pp"])
 @pytest.mark.parametrize("model", ["llama", "mla"])

@@ -11,8 +11,6 @@ from tests.support.fork_server import ForkServer
 from tests.support.own_cards import run_servers
 from tests.support.sglang_server import CACHE_FLAGS, SglangServer
 
-pytestmark = pytest.mark.nightly
-
 
 @pytest.mark.parametrize("model", ["llama", "gemma3"])
 def test_conversation_crosses_the_network_once(

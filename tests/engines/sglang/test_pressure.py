@@ -23,8 +23,6 @@ from tests.support.fork_server import ForkServer
 from tests.support.sglang_server import SglangServer
 from tests.support.weight_replicas import is_same_reply
 
-pytestmark = pytest.mark.nightly
-
 USERS = 6
 CHATS = 20
 MAX_CHAT_TOKENS = 1100

@@ -10,8 +10,6 @@ from tests.support.engine_testbed import EngineTestbed, assert_same_output
 from tests.support.fork_server import ForkServer
 from tests.support.sglang_server import CACHE_FLAGS, PAGE, SglangServer
 
-pytestmark = pytest.mark.nightly
-
 DOCUMENTS = 24
 QUESTIONS = 4
 RUNNING_REQUESTS = 2

@@ -23,7 +23,7 @@ from tests.support.fork_server import ForkServer
 from tests.support.links import REQUIRES_LINKS
 from tests.support.sglang_server import SglangServer
 
-pytestmark = [pytest.mark.nightly, *REQUIRES_LINKS]
+pytestmark = REQUIRES_LINKS
 
 PAGE = 64
 LONG = 16_384

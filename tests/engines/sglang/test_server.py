@@ -12,8 +12,6 @@ from tests.support.engine_testbed import EngineTestbed, assert_same_output
 from tests.support.fork_server import ForkServer
 from tests.support.sglang_server import CACHE_FLAGS, PAGE, PAGES, SglangServer
 
-pytestmark = pytest.mark.nightly
-
 
 @pytest.fixture(scope="module")
 def server(testbed: EngineTestbed, fork_server: ForkServer, models: Path) -> Iterator[SglangServer]:

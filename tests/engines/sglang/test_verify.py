@@ -16,8 +16,6 @@ from tests.support.engine_testbed import TIMEOUTS, EngineTestbed
 from tests.support.fork_server import ForkServer
 from tests.support.sglang_server import CACHE_FLAGS, SglangServer
 
-pytestmark = pytest.mark.nightly
-
 ONE_LENGTH = ("--max-context", 350)
 ALONE = {"connection", "source", "outputs"}
 # Without `always_load`, because a probe must load a hit that the tiny model would rather compute.

@@ -15,7 +15,7 @@ from tests.support.sglang_server import CACHE_FLAGS, PAGE, SglangServer
 from tests.support.weight_history import WeightHistory, WrongOutputError
 from tests.support.weight_replicas import Reference, Startup, check_history, running
 
-pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1200)]
+pytestmark = pytest.mark.timeout(1200)
 
 SPAN = 17 * PAGE  # SGLang does not prefetch fewer than 256 tokens.
 

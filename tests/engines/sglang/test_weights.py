@@ -19,8 +19,6 @@ from tests.support.sglang_replica import LORA_FLAGS, SglangReplica
 from tests.support.sglang_server import CACHE_FLAGS, PAGE, SglangServer
 from tests.support.weight_replicas import SECOND_RANK_ONLY, running
 
-pytestmark = pytest.mark.nightly
-
 Start = Callable[..., SglangReplica]
 
 

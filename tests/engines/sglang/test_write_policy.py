@@ -11,8 +11,6 @@ from tests.support.engine_testbed import EngineTestbed
 from tests.support.fork_server import ForkServer
 from tests.support.sglang_server import CACHE_FLAGS, SglangServer
 
-pytestmark = pytest.mark.nightly
-
 WRITE_BACK = "--hicache-write-policy=write_back"
 REFUSAL = "akv does not support --hicache-write-policy write_back; use write_through"
 

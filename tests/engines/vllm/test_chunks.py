@@ -16,8 +16,6 @@ from tests.support.vllm_testbed import (
     reset_device,
 )
 
-pytestmark = pytest.mark.nightly
-
 # A position inside the second chunk, at which every model has the end of a block.
 INSIDE = CHUNK + 2 * BLOCK
 

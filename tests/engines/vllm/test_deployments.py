@@ -23,8 +23,6 @@ from tests.support.vllm_testbed import (
     reset_device,
 )
 
-pytestmark = pytest.mark.nightly
-
 
 @pytest.mark.root
 def test_pipeline_on_two_nodes_restores_after_a_restart(testbed: VllmTestbed) -> None:

@@ -8,8 +8,6 @@ import pytest
 from bench.vllm.server import VllmServer
 from tests.support.vllm_testbed import BLOCK, VllmTestbed
 
-pytestmark = pytest.mark.nightly
-
 
 def load_failures(engine: VllmServer) -> float:
     return engine.metric("akv_load_failed_blocks_total")

@@ -7,8 +7,6 @@ from tests.support.engine_testbed import assert_no_exception
 from tests.support.vllm_overflow import verify_overflowing_chats
 from tests.support.vllm_testbed import SMALL_CHUNKS, VllmTestbed
 
-pytestmark = pytest.mark.nightly
-
 
 @pytest.mark.parametrize("engine", ["dense", "window"], indirect=True)
 def test_attention_blocks(testbed: VllmTestbed, engine: VllmServer) -> None:

@@ -15,8 +15,6 @@ from tests.support.engine_testbed import assert_no_exception, assert_same_output
 from tests.support.vllm_requests import HostileFields, image_part, send_hostile_requests
 from tests.support.vllm_testbed import BLOCK, BLOCK_BYTES, CHUNK, SMALL_CHUNKS, VllmTestbed, reset_device
 
-pytestmark = pytest.mark.nightly
-
 HALF_PRECISION_TOLERANCE = 0.05
 
 

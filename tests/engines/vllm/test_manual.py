@@ -52,7 +52,6 @@ def engine(testbed: EngineTestbed, server: VllmServer) -> Iterator[VllmServer]:
     assert_no_exception(server.read_log()[log_length:])
 
 
-@pytest.mark.nightly
 def test_cpu_tier_serves_recent_hits_and_the_longest_hit_wins(testbed: EngineTestbed, models: Path) -> None:
     def reset_device() -> None:
         server.wait_idle()

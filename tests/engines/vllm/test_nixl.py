@@ -14,8 +14,6 @@ from tests.support.engine_testbed import TIMEOUTS, assert_no_exception, assert_s
 from tests.support.vllm_requests import FOR_PREFILL
 from tests.support.vllm_testbed import CHUNK, RELEASES, VllmTestbed, multi_connector, run_testbed
 
-pytestmark = pytest.mark.nightly
-
 NIXL = {"kv_connector": "NixlConnector", "kv_role": "kv_both", "kv_buffer_device": "cpu"}
 
 

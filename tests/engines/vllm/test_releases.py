@@ -21,8 +21,6 @@ from tests.support.vllm_requests import check_hostile_client
 from tests.support.vllm_startup import check_engines_in_one_process, check_new_pod
 from tests.support.vllm_testbed import BLOCK, RELEASES, SMALL_CHUNKS, VllmTestbed, reset_device, run_testbed
 
-pytestmark = pytest.mark.nightly
-
 PROMPT_BLOCKS = 6
 HYBRID_SINCE = 30
 CPU_TIER_SINCE = 33

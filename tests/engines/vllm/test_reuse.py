@@ -12,8 +12,6 @@ from bench.vllm.server import VllmServer
 from tests.support.engine_testbed import assert_same_output
 from tests.support.vllm_testbed import BLOCK, BLOCK_BYTES, CHECKPOINT_INTERVAL, VllmTestbed, metrics
 
-pytestmark = pytest.mark.nightly
-
 all_engines = pytest.mark.parametrize("engine", ["dense", "state", "window"], indirect=True)
 hybrid_engines = pytest.mark.parametrize("engine", ["state", "window"], indirect=True)
 

@@ -11,7 +11,7 @@ from akv_client.attach.launcher import LLM_ARGUMENT
 from bench.vllm.server import CPU_ENVIRONMENT, ENGINE_PYTHON
 from tests.support.akv_command import processes_using
 from tests.support.guide import PAGES
-from tests.support.procs import Program, python_module, wait_until
+from tests.support.procs import START, Program, python_module, wait_until
 
 START_TIMEOUT = 900
 # The script exits right after its reply, without waiting for the stores.
@@ -39,7 +39,6 @@ def test_page_has_the_line_that_akv_run_prints() -> None:
     assert LLM_ARGUMENT in (PAGES / "containers-and-jobs.md").read_text()
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("multiprocessing", ["1", "0"], ids=["engine process", "one process"])
 def test_second_run_of_a_script_restores_its_prompt(
     models: Path, short_path: Path, multiprocessing: str
@@ -54,13 +53,13 @@ def test_second_run_of_a_script_restores_its_prompt(
         assert job.wait_exit(START_TIMEOUT) == 0, job.tail()
         assert "requests bypass the cache" not in job.read_log()
         wait_until(lambda: not processes_using(short_path), "the server to stop")
-        return [int(word) for word in job.wait_line("result:").split()[1:]]
+        return [int(word) for word in job.wait_line("result:", after=START).split()[1:]]
 
     # The lock delays the hash, as the size of a real checkpoint does.
     lock = os.open(model, os.O_RDONLY)
     fcntl.flock(lock, fcntl.LOCK_EX)
     with Program(command, env=environment) as first:
-        first.wait_line("for the checkpoint's hash", START_TIMEOUT)
+        first.wait_line("for the checkpoint's hash", START_TIMEOUT, after=START)
         os.close(lock)
         cached, *reply = read_result(first)
     assert cached == 0

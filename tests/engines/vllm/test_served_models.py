@@ -16,8 +16,6 @@ from tests.support.engine_testbed import assert_no_exception, assert_same_output
 from tests.support.prerequisites import unavailable
 from tests.support.vllm_testbed import BLOCK, SMALL_CHUNKS, VllmTestbed
 
-pytestmark = pytest.mark.nightly
-
 STORED_TOKENS = 6 * BLOCK
 SPREAD_EXPERTS = "tests.support.vllm_experts.Extension"
 

@@ -8,16 +8,12 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 from akv.cli.sizing.config_file import read_files
 from akv.cli.sizing.footprint import AUTO, derive_footprint
 from akv.cli.sizing.layout import Engine
 from bench.model_configs import CONFIGS
 from tests.support.engine_command import engine_command
 from tests.support.model_configs import FP8_DECLARATIONS, write_model
-
-pytestmark = pytest.mark.nightly
 
 # The model, its class, the tensor parallel size and the dtype.
 CASES = (

@@ -19,10 +19,9 @@ from bench.vllm.ports import HOST, server_port
 from bench.vllm.server import CPU_ENVIRONMENT, ENGINE_PYTHON, SMOLLM2, VllmProcess
 from tests.support.akv_command import START_TIMEOUT, run_verify, start_akv
 from tests.support.engine_prompts import TOKENS
+from tests.support.procs import START
 from tests.support.stack_recipes import CLIENT_FOLDER, PODS, Spec, dynamo_pod, variables, vllm_release
 from tests.support.vllm_testbed import SERVER_ENVIRONMENT
-
-pytestmark = pytest.mark.nightly
 
 ENGINES = ENGINE_PYTHON.parents[1]
 # The device holds 2,048 tokens.
@@ -42,7 +41,7 @@ def model(models: Path, tmp_path: Path) -> Path:
 def socket(short_path: Path) -> Iterator[Path]:
     """The socket of an `akv serve`."""
     with start_akv("serve", "--dir", short_path / "akv", "--capacity", "256M") as server:
-        server.wait_line("Ready", START_TIMEOUT)
+        server.wait_line("Ready", START_TIMEOUT, after=START)
         yield short_path / "akv/gateway.sock"
 
 

@@ -14,8 +14,6 @@ from tests.support.akv_command import run_akv, run_verify, survey_server
 from tests.support.guide import follow_guide, open_terminal
 from tests.support.vllm_testbed import BLOCK, SMALL_CHUNKS, VllmTestbed
 
-pytestmark = pytest.mark.nightly
-
 ONE_LENGTH = ("--max-context", 3 * BLOCK)
 
 

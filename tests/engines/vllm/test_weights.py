@@ -24,7 +24,7 @@ from tests.support.weight_replicas import (
     running,
 )
 
-pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1200)]
+pytestmark = pytest.mark.timeout(1200)
 
 SPAN = 3 * BLOCK
 

@@ -14,7 +14,7 @@ from akv_client.attach.folder import PROGRAM, write_client_folder
 
 from tests.support.other_user import give_away
 from tests.support.paths import REPO_ROOT
-from tests.support.procs import DEFAULT_TIMEOUT, Program, python_module
+from tests.support.procs import DEFAULT_TIMEOUT, START, Program, python_module
 from tests.support.stand_in_engine import install_stand_in
 
 
@@ -46,7 +46,7 @@ def test_akv_run_becomes_the_engine(tmp_path: Path) -> None:
     arguments = ["serve", "M", "--wait", "--api-key", "private", "--dir", "x", "-o", "y", "--help"]
     command = python_module("akv.cli", "run", "--dir", tmp_path, "-o", "namespace=chat", "vllm", *arguments)
     with Program(command, env=environment(tmp_path)) as engine:
-        report = engine.wait_event("started")
+        report = engine.wait_event("started", after=START)
         assert report["pid"] == engine.pid
         engine.send_signal(signal.SIGTERM)
         assert engine.wait_exit() == 7

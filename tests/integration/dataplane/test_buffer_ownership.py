@@ -14,7 +14,7 @@ from akv_client._protocol import wire
 from tests.support.blocks import KIB, MISS, random_keys, region_buffers
 from tests.support.dataplane import Dataplane, TestCard
 from tests.support.gateway_proxy import GatewayProxy, patch_frame
-from tests.support.procs import Program, wait_until
+from tests.support.procs import START, Program, wait_until
 from tests.support.softcard import Card
 
 SECRET = bytes(range(32))
@@ -103,10 +103,10 @@ def test_queued_put_never_stores_what_the_next_owner_wrote(
         file.flush()
         command = [sys.executable, "-c", WRITER, str(dataplane.client_socket), file.name, ending, child]
         with Program(command) as writer, mmap.mmap(file.fileno(), 0) as memory:
-            writer.wait_line("registered")
+            writer.wait_line("registered", after=START)
             with dataplane.suspended():
                 writer.send_signal(signal.SIGUSR1)
-                writer.wait_line("sent")
+                writer.wait_line("sent", after=START)
                 if ending == "killed":
                     writer.kill()
                 memory[:] = b"b" * len(memory)

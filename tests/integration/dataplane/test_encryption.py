@@ -16,7 +16,7 @@ from tests.support.blocks import count_hits, random_keys, region_buffers, store_
 from tests.support.dataplane import Dataplane, TestCard
 from tests.support.nvme_tcp import Queue
 from tests.support.nvme_wire import crc32c
-from tests.support.procs import Program
+from tests.support.procs import START, Program
 from tests.support.softcard import Card
 
 SECRET = bytes(range(32))
@@ -224,4 +224,4 @@ def test_a_request_for_encryption_is_never_silently_ignored(dataplane: Dataplane
         assert misspelt.wait_exit() == 2
         assert "'valut'" in misspelt.tail()
     os.kill(dataplane.running.pid, signal.SIGHUP)
-    assert "'valut'" in dataplane.running.wait_event("Reload failed")["problems"][0]
+    assert "'valut'" in dataplane.running.wait_event("Reload failed", after=START)["problems"][0]

@@ -23,7 +23,7 @@ from akv_client.errors import RequestRefusedError
 from tests.support.blocks import assert_round_trip
 from tests.support.dataplane import Dataplane, TestCard
 from tests.support.lingering import give_away, lingering_socket
-from tests.support.procs import DEFAULT_TIMEOUT, wait_until
+from tests.support.procs import DEFAULT_TIMEOUT, START, wait_until
 
 SECRETS = {"hostile": bytes([1] * 32), "victim": bytes([2] * 32)}
 MAX_SESSIONS = 1024
@@ -206,7 +206,7 @@ def test_a_lingering_socket_in_the_backlog_does_not_delay_the_drain(tmp_path: Pa
         resource.prlimit(dataplane.running.pid, resource.RLIMIT_NOFILE, (3, 3))
         with dataplane.suspended():
             give_away(attacker.connect(), b"x", [lingering_socket(attacker)])
-        dataplane.running.wait_event("accept_paused")
+        dataplane.running.wait_event("accept_paused", after=START)
         os.kill(dataplane.running.pid, signal.SIGTERM)
-        assert dataplane.running.wait_event("Stopped")["clean"]
+        assert dataplane.running.wait_event("Stopped", after=START)["clean"]
         dataplane.running.wait_exit()

@@ -22,7 +22,7 @@ from tests.support.blocks import (
     store_on_each_card,
 )
 from tests.support.dataplane import Dataplane, TestCard
-from tests.support.procs import wait_until
+from tests.support.procs import START, wait_until
 from tests.support.softcard import Card
 
 SERIALS = ("L0P0", "L0P1", "L1P0")
@@ -63,7 +63,10 @@ def test_round_trip_of_every_size(dataplane: Dataplane, client: Client, backend:
         assert client.exists([key]) == [False]
     assert dataplane.counter("hits") == 7
     name = {"kv-nvme": "NVMeTcpBackend", "kv-spdk": "NVMeSpdkBackend"}[backend]
-    assert dataplane.running.wait_event(f"Initializing {name} with 3 storage devices")["level"] == "info"
+    assert (
+        dataplane.running.wait_event(f"Initializing {name} with 3 storage devices", after=START)["level"]
+        == "info"
+    )
 
 
 def test_full_batch(client: Client) -> None:
@@ -211,5 +214,5 @@ def test_arenas_use_hugepages_up_to_the_limit(tmp_path: Path, cards: list[Card],
             assert count_hits(huge, store_blocks(ordinary, 4, MIB)) == 4
             status = Path(f"/proc/{dataplane.running.pid}/status").read_text()
             assert int(status.partition("HugetlbPages:")[2].split()[0]) > 0
-            dataplane.running.wait_event("arena_without_hugepages")
+            dataplane.running.wait_event("arena_without_hugepages", after=START)
         assert "akv-session" not in Path("/proc/self/maps").read_text()

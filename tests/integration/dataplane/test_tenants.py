@@ -15,7 +15,7 @@ from akv.cli.local.cluster import LocalCluster
 from tests.support.addresses import LoopbackNet
 from tests.support.blocks import assert_round_trip, count_hits, random_keys, store_blocks
 from tests.support.dataplane import Dataplane, TestCard
-from tests.support.procs import DEFAULT_TIMEOUT, wait_until
+from tests.support.procs import DEFAULT_TIMEOUT, START, wait_until
 from tests.support.softcard import Card
 
 WRITE_RATE = 100_000
@@ -124,7 +124,7 @@ def test_emptied_state_files_neither_stop_the_dataplane_nor_revive_cleared_block
         dataplane.kill()
         for name in ("namespace_generations", "host_uuid"):
             (dataplane.directory / name).write_bytes(b"")
-        dataplane.start().wait_event("namespace_generations_damaged")
+        dataplane.start().wait_event("namespace_generations_damaged", after=START)
         dataplane.apply([TestCard.of(card)])
         with dataplane.client() as client:
             assert count_hits(client, cleared) == 0

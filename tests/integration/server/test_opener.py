@@ -22,7 +22,7 @@ from akv.server.opener import RemoteDrives, serve_card
 from controlplane.base.tasks import cancel_and_wait
 from tests.support.akv_command import START_TIMEOUT, processes_using, run_akv, start_akv, start_akv_as_nobody
 from tests.support.blocks import count_hits, store_blocks
-from tests.support.procs import wait_until
+from tests.support.procs import START, wait_until
 
 pytestmark = pytest.mark.root
 
@@ -97,7 +97,7 @@ def test_only_the_opener_is_root_and_the_state_of_an_earlier_run_is_kept(
     options = ("serve", "--dir", short_path, "--capacity=32M", tmp_path)
     gateway = str(short_path / "gateway.sock")
     with start_akv(*options) as server:
-        server.wait_line("Ready", START_TIMEOUT)
+        server.wait_line("Ready", START_TIMEOUT, after=START)
         with akv_client.connect(gateway, namespace="test", strict=True, timeout=60) as client:
             cleared = store_blocks(client, 4)
             client.clear_namespace()
@@ -106,7 +106,7 @@ def test_only_the_opener_is_root_and_the_state_of_an_earlier_run_is_kept(
     wait_until(lambda: not processes_using(short_path), "the first server has ended")
 
     with start_akv_as_nobody(*options) as server:
-        server.wait_line("Ready", START_TIMEOUT)
+        server.wait_line("Ready", START_TIMEOUT, after=START)
         with akv_client.connect(gateway, namespace="test", strict=True, timeout=60) as client:
             wait_until(lambda: count_hits(client, blocks) == len(blocks), "all blocks hit")
             assert count_hits(client, cleared) == 0
@@ -129,9 +129,8 @@ def test_only_the_opener_is_root_and_the_state_of_an_earlier_run_is_kept(
     assert "--user nobody" in capsys.readouterr().err
 
 
-@pytest.mark.nightly
 def test_directory_that_the_user_cannot_reach_names_its_option(short_path: Path) -> None:
     short_path.chmod(0o700)
     with start_akv_as_nobody("serve", "--dir", short_path / "akv", "--capacity=16M") as server:
-        server.wait_line("change --dir", START_TIMEOUT)
+        server.wait_line("change --dir", START_TIMEOUT, after=START)
         assert server.wait_exit() == 2

@@ -23,7 +23,7 @@ from controlplane.base.server_paths import ServerPaths, user_paths
 from tests.support.addresses import LoopbackNet
 from tests.support.akv_command import START_TIMEOUT, processes_using, run_akv, start_akv
 from tests.support.blocks import count_hits, store_blocks
-from tests.support.procs import Program, wait_until
+from tests.support.procs import START, Program, wait_until
 from tests.support.server_drives import drive_file
 from tests.support.softcard import new_secret_file
 from tests.support.wear import save_heavy_wear
@@ -31,7 +31,7 @@ from tests.support.wear import save_heavy_wear
 
 def printed_command(server: Program, name: str) -> Any:
     """Run a command of `akv` with the options that the server printed, and return the command's document."""
-    options = shlex.split(server.wait_line(" stats --dir"))[2:]
+    options = shlex.split(server.wait_line(" stats --dir", after=START))[2:]
     with redirect_stdout(io.StringIO()) as output:
         run_akv(*name.split(), *options, "--json", "--timeout=60")
     return json.loads(output.getvalue())
@@ -43,9 +43,9 @@ def test_server_reports_its_state_and_keeps_blocks_when_a_drive_is_added(
     options = ("serve", "--dir", short_path, "--capacity", "32M", "--dwpd", "0.5")
     paths = ServerPaths(short_path, short_path)
     with start_akv(*options) as server:
-        server.wait_line("Ready", START_TIMEOUT)
-        assert f"run --dir {short_path} vllm serve MODEL" in server.wait_line("vllm serve")
-        assert "starts empty" in server.wait_line("Card:")
+        server.wait_line("Ready", START_TIMEOUT, after=START)
+        assert f"run --dir {short_path} vllm serve MODEL" in server.wait_line("vllm serve", after=START)
+        assert "starts empty" in server.wait_line("Card:", after=START)
         # A container mounts this directory.
         beside_the_socket = {path.name for path in paths.gateway_socket.resolve().parent.iterdir()}
         assert beside_the_socket == {"gateway.sock"}
@@ -75,7 +75,7 @@ def test_server_reports_its_state_and_keeps_blocks_when_a_drive_is_added(
         )
         checks = {check["name"]: check for check in printed_command(server, "status")["checks"]}
         assert checks["gateway-speed"]["result"] == "ok"
-        with urlopen(server.wait_line("Metrics:").split()[1], timeout=60) as metrics:
+        with urlopen(server.wait_line("Metrics:", after=START).split()[1], timeout=60) as metrics:
             exported = metrics.read().decode()
         assert "xkv_gateway_storage_group_local_skipped_small_total{" in exported
         assert "xkv_gateway_storage_group_local_reads{" in exported
@@ -104,7 +104,7 @@ def test_server_reports_its_state_and_keeps_blocks_when_a_drive_is_added(
     with start_akv(
         *options, "--drives-per-card=1", drive_file(short_path / "second.card"), short_path
     ) as server:
-        server.wait_line("Ready", START_TIMEOUT)
+        server.wait_line("Ready", START_TIMEOUT, after=START)
         with akv_client.connect(paths.gateway_socket, namespace="smoke", strict=True, timeout=60) as client:
             # With default settings, a lookup may skip a card on a busy machine.
             wait_until(lambda: count_hits(client, blocks) == len(blocks), "all blocks hit")
@@ -154,7 +154,7 @@ def test_stray_file_of_an_engine_does_not_stop_the_cards_of_a_cluster(
     (short_path / "engines/stray").touch()
     options = ("--dir", short_path, "--cluster-dir", short_path, "--capacity=16M")
     with start_akv("serve", *options, drive_file(short_path / "drive")) as server:
-        server.wait_line("drive  in use", START_TIMEOUT)
+        server.wait_line("drive  in use", START_TIMEOUT, after=START)
 
 
 def test_refused_start_keeps_the_saved_drives(short_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

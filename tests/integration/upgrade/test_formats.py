@@ -10,6 +10,7 @@ from akv_client import Status
 from tests.formats import card, recording, values, wire
 from tests.formats.__main__ import FORMATS, record
 from tests.formats.recording import Format, load
+from tests.support.procs import START
 from tools.vectors.envelope import crc32c
 
 
@@ -84,7 +85,7 @@ def test_card_starts_empty_once_on_an_older_or_newer_format(step: int, layout: s
             drive.seek(0)
             drive.write(label)
     with card.start_card(files) as started, started.host() as host:
-        reason = started.wait_event("store_reformatted")["reason"]
+        reason = started.wait_event("store_reformatted", after=START)["reason"]
         assert reason == f"the format version changed from {own + step} to {own}"
         assert card.contents(started) == {}
         assert not host.queue().store(b"new", b"value").status

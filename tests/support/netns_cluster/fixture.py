@@ -28,10 +28,10 @@ SLOW_SECONDS = 4.0
 POLL_SECONDS = 0.2
 FIRST_CARDS = {"storage-1": "L0P0", "storage-2": "L1P0", "storage-3": "L2P0"}
 
-REQUIRES_NETNS = (
+REQUIRES_NETNS = [
     pytest.mark.root,
     pytest.mark.unavailable(namespace_skip_reason()),
-)
+]
 
 T = TypeVar("T")
 

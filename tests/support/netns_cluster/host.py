@@ -18,7 +18,7 @@ from typing import Any, Self
 from tests.hosts import NetHost
 from tests.support.clock import SkewedClock
 from tests.support.cluster_hosts import START_SECONDS, ClusterHost
-from tests.support.procs import Program, suspend, wait_until
+from tests.support.procs import START, Program, suspend, wait_until
 from tests.support.softcard import card_cli, softcard_program
 
 CARD_PORT = 4420
@@ -267,7 +267,7 @@ class SlowProcess:
 def wait_for(event: str, started: Iterable[Program]) -> None:
     """Wait until every process has logged the event."""
     for program in started:
-        program.wait_event(event, START_SECONDS)
+        program.wait_event(event, START_SECONDS, after=START)
 
 
 def running(program: Program | None) -> bool:

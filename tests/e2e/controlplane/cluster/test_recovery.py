@@ -5,8 +5,6 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
-import pytest
-
 from tests.support.addresses import LoopbackNet
 from tests.support.cli import run_cli
 from tests.support.cluster_hosts import (
@@ -17,9 +15,7 @@ from tests.support.cluster_hosts import (
     get_members,
     join_all,
 )
-from tests.support.procs import wait_until
-
-pytestmark = pytest.mark.nightly
+from tests.support.procs import START, wait_until
 
 TIMEOUT = 120.0
 
@@ -42,7 +38,7 @@ def test_restarted_learner_recovers_and_the_only_voter_returns(
         assert cli_json(learner, "recover", "--yes")["missing_hosts"] == [voter.name]
         assert get_cluster(learner)["fingerprint"] == plan
         voter.start()
-        voter.running.wait_event("etcd member running", TIMEOUT)
+        voter.running.wait_event("etcd member running", TIMEOUT, after=START)
         order = [event["event"] for event in voter.running.events()]
         assert order.index("etcd member fenced") < order.index("etcd started")
         roles = {member["host"]: member["learner"] for member in get_members(voter)["members"]}
@@ -53,11 +49,11 @@ def test_revoked_host_cannot_recover(tmp_path: Path, loopback_net: LoopbackNet) 
     """It sees no quorum, and a recovery would replace the healthy cluster's data with its own."""
     with cluster_hosts(tmp_path, loopback_net, 2, secure=True) as (host, retired):
         join_all([host, retired])
-        retired.running.wait_event("card written", TIMEOUT)
+        retired.running.wait_event("card written", TIMEOUT, after=START)
         retired.running.kill()
         cli_json(host, "remove_node", "-n", retired.name, "--revoke")
         cli_json(host, "pki", "revoke", "--name", retired.name)
-        host.running.wait_event("revoked names", TIMEOUT)
+        host.running.wait_event("revoked names", TIMEOUT, after=START)
         retired.start()
         outcome = run_cli("--host", retired.cli_target, "recover", "--yes")
         assert outcome.returncode == 1
@@ -84,13 +80,13 @@ def test_unsuitable_restores_change_nothing(tmp_path: Path, loopback_net: Loopba
 def test_cloned_host_raises_an_alarm_and_writes_nothing(tmp_path: Path, loopback_net: LoopbackNet) -> None:
     with cluster_hosts(tmp_path, loopback_net, 3) as (first, original, clone):
         join_all([first, original])
-        original.running.wait_event("card written", TIMEOUT)
+        original.running.wait_event("card written", TIMEOUT, after=START)
         clone.running.stop()
         shutil.copy(original.member_file, clone.member_file)
         clone.configure(AWC_HOST=original.name)
         clone.start()
         conflict = ("identity-conflict", original.name)
         wait_until(lambda: conflict in get_alarms(original), "the alarm", TIMEOUT, every=0.3)
-        clone.running.wait_line("not leading", TIMEOUT)
+        clone.running.wait_line("not leading", TIMEOUT, after=START)
         assert "card written" not in {event["event"] for event in clone.running.events()}
         assert [host["addresses"]["api"] for host in get_cluster(first)["hosts"]] == [first.api, original.api]

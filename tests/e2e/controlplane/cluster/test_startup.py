@@ -13,7 +13,7 @@ from controlplane.cluster.etcd.member_file import Membership, MembershipFile
 from tests.support.addresses import LoopbackNet
 from tests.support.cli import run_cli, run_main
 from tests.support.cluster_hosts import API_PORT, ClusterHost, cluster_hosts
-from tests.support.procs import Program, python_module
+from tests.support.procs import START, Program, python_module
 
 
 def run_service(*arguments: str) -> tuple[int, str]:
@@ -39,7 +39,7 @@ def test_insecure_mode_must_be_explicit(tmp_path: Path, loopback_net: LoopbackNe
     host = configured(tmp_path, loopback_net, AWC_SECURITY="")
     host.start()
     try:
-        assert host.running.wait_event("ready")["security"] == "mtls"
+        assert host.running.wait_event("ready", after=START)["security"] == "mtls"
         with pytest.raises(OSError, match="refused"):
             socket.create_connection((host.address, API_PORT), timeout=5)
     finally:

@@ -30,7 +30,7 @@ from controlplane.cluster.monitoring.scrape_config import (
 from tests.support.addresses import LoopbackNet
 from tests.support.cluster_hosts import EXPORTER_PORT, ClusterHost, card
 from tests.support.pki import TestAuthority
-from tests.support.procs import wait_until
+from tests.support.procs import START, wait_until
 from tests.support.prometheus import PORT, scrape_checked, start_prometheus
 
 SCRAPE_SECONDS = 0.5
@@ -85,7 +85,7 @@ def exporter(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Exporter]:
     credentials.key.parent.rename(host.pki_dir)
     files = CredentialFiles.in_directory(host.pki_dir)
     write_exporter_credentials(authority.authority, files, host.exporter_tls_dir)
-    program.wait_event("ready", 30.0, where=lambda event: event["tls"])
+    program.wait_event("ready", 30.0, after=START, where=lambda event: event["tls"])
     yield Exporter(host, authority, files)
     program.stop()
 

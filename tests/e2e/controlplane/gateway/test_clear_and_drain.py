@@ -127,7 +127,6 @@ def test_a_clear_on_a_cut_off_gateway_with_a_slow_clock_hides_later_blocks(
         assert (count_hits(engine, between), count_hits(cut_off, between)) == (0, 0)
 
 
-@pytest.mark.nightly
 def test_the_clears_of_1100_namespaces_spread_and_a_prune_frees_them(cluster: LocalCluster) -> None:
     first, second = cluster.gateways
     with grpc.insecure_channel(cluster.hosts[0].endpoint) as channel:
@@ -149,7 +148,6 @@ def test_the_clears_of_1100_namespaces_spread_and_a_prune_frees_them(cluster: Lo
             assert (count_hits(remote, kept), count_hits(returning, old)) == (4, 0)
 
 
-@pytest.mark.nightly
 def test_a_restore_revives_no_block_and_keeps_those_of_running_engines(tmp_path: Path) -> None:
     backup = str(tmp_path / "backup.zip")
     with LocalCluster(cards=1, hosts=1, gateways=1, settings=SETTINGS) as cluster, ExitStack() as stack:

@@ -22,7 +22,7 @@ from tests.support.addresses import LoopbackNet
 from tests.support.blocks import assert_round_trip, count_hits, store_blocks
 from tests.support.dataplane import Dataplane, TestCard
 from tests.support.kubelet import mount_secret, probe
-from tests.support.procs import wait_until
+from tests.support.procs import START, wait_until
 from tests.support.softcard import Card
 
 PTRACE_DETACH, PTRACE_SEIZE, PTRACE_INTERRUPT, WAIT_ALL = 17, 0x4206, 0x4207, 0x40000000
@@ -202,7 +202,7 @@ def test_replaced_secret_volume_ends_only_the_affected_sessions(tmp_path: Path) 
         ):
             blocks = [store_blocks(client, 1) for client in (kept, rotated, removed)]
             mount(kept=old, rotated=new, added=new)
-            dataplane.running.wait_event("Configuration reloaded")
+            dataplane.running.wait_event("Configuration reloaded", after=START)
             assert list(map(count_hits, (kept, rotated, removed), blocks)) == [1, 0, 0]
             assert kept.counters["sessions"] == 1
         for name in ("rotated", "added"):

@@ -19,8 +19,6 @@ from dataplane._native import BACKENDS
 from tests.support.blocks import count_hits, random_keys, store_blocks
 from tests.support.cli import cli, query
 
-pytestmark = pytest.mark.nightly
-
 Dialog = dict[bytes, bytes]
 
 SETTINGS = {"lookup_timeout_ms": 30_000, "io_timeout_ms": 60_000, "cluster_etcd_timeout_ms": 5000}

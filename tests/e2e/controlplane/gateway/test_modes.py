@@ -28,7 +28,7 @@ from tests.support.kubelet import mount_secret, probe
 from tests.support.paths import REPO_ROOT
 from tests.support.pki import TestAuthority
 from tests.support.pod import Pod
-from tests.support.procs import Program, python_environment, python_module, wait_until
+from tests.support.procs import START, Program, python_environment, python_module, wait_until
 from tests.support.softcard import Card, new_secret_file, softcard_program
 
 EXPIRY = "xkv_gateway_certificate_expiry_timestamp_seconds"
@@ -60,7 +60,7 @@ def run_gateway(mode: str, directory: Path, **overrides: str) -> Iterator[Gatewa
             Program(python_module("controlplane.apps.akv_control", *arguments), env=env) as control,
             Program(python_module("dataplane", *arguments), env=env) as dataplane,
         ):
-            dataplane.wait_event("Dataplane ready")
+            dataplane.wait_event("Dataplane ready", after=START)
             with akv_client.connect(
                 str(monitor.socket), namespace="test", strict=True, timeout=60, connect_timeout=60
             ) as client:
@@ -113,7 +113,7 @@ def test_start_clean_spares_a_card_that_is_added_later(short_path: Path) -> None
         with card.host() as host:
             assert host.queue().store(b"key", b"from another gateway").code == 0
         dataplane.apply([TestCard.of(card)], wait_active=False)
-        dataplane.running.wait_event("Card unused until the dataplane restarts")
+        dataplane.running.wait_event("Card unused until the dataplane restarts", after=START)
         assert card.stats()["keys"] == 1
 
 
@@ -130,11 +130,11 @@ def test_one_card_starts_clean(short_path: Path) -> None:
         # Otherwise the gateway resets the connection later, because the hung List never completes.
         settings["io_timeout_strikes"] = "1000"
         with run_gateway("one-card", short_path, **settings) as gateway:
-            gateway.dataplane.wait_event("Card not erased yet")
+            gateway.dataplane.wait_event("Card not erased yet", after=START)
             assert gateway.client.match_prefix(list(old)) == 0
             assert not gateway.monitor.active_cards()
             card.fault("clear")
-            assert gateway.dataplane.wait_event("Card erased")["keys"] == 501
+            assert gateway.dataplane.wait_event("Card erased", after=START)["keys"] == 501
             assert card.stats()["keys"] == 0
 
             new = store_blocks(gateway.client, 1)

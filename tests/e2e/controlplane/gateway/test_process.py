@@ -16,7 +16,7 @@ from tests.support.cluster_records import ClusterRecords
 from tests.support.etcd import EtcdCluster
 from tests.support.grpc_peers import ClusterHost, RecordingDataplane, serials
 from tests.support.pod import Pod
-from tests.support.procs import Program, python_module, wait_until
+from tests.support.procs import START, Program, python_module, wait_until
 
 # With this poll interval, only the watch can deliver a change during a test.
 NEVER_POLLS = 60_000
@@ -62,8 +62,8 @@ def test_card_set_produces_plan_and_status_file(
     assert (plan.num_dbs, plan.layout_version) == (128, 1)
     assert serials(plan) == {"L0P0", "L0P1"}
     assert [path.trsvcid for slot in plan.slots for path in slot.card.paths] == ["4420", "4420"]
-    program.wait_event("Using cluster mode")
-    used = program.wait_event("Cluster plan in use")
+    program.wait_event("Using cluster mode", after=START)
+    used = program.wait_event("Cluster plan in use", after=START)
     assert used["fingerprint"] == plan.fingerprint
     samples = pod.wait_status("xkv_gateway_storage_groups_active", 2)
     assert samples['xkv_gateway_storage_group_active{group="L0P0"}'] == 1
@@ -72,7 +72,7 @@ def test_card_set_produces_plan_and_status_file(
     pod.wait_status("xkv_gateway_plan_in_sync", 1)
     assert stat.S_IMODE((pod.directory / "cluster_uuid").stat().st_mode) == 0o600
     assert program.stop() == 0
-    program.wait_event("Stopped")
+    program.wait_event("Stopped", after=START)
 
 
 def test_watch_delivers_changes_between_polls(
@@ -85,7 +85,7 @@ def test_watch_delivers_changes_between_polls(
     dataplane.wait_plan(lambda plan: serials(plan) == {"L0P0", "L0P1"}, "the healthy card is in")
     records.join("L1P0")
     dataplane.wait_plan(lambda plan: serials(plan) == {"L0P0", "L0P1", "L1P0"}, "the new card is in")
-    program.wait_event("Cluster card joined", where=lambda event: event["serial"] == "L1P0")
+    program.wait_event("Cluster card joined", after=START, where=lambda event: event["serial"] == "L1P0")
     records.unlist(records.cards["L1P0"])
     moved = records.come_back(records.cards["L1P0"], "xdp9", 4999)
     plan = dataplane.wait_plan(
@@ -104,7 +104,7 @@ def test_control_process_resumes_plan_after_kill(
     program.kill()
     assert dataplane.plan == plan
     again = pod.start()
-    assert again.wait_event("Plan continued")["fingerprint"] == plan.fingerprint
+    assert again.wait_event("Plan continued", after=START)["fingerprint"] == plan.fingerprint
     records.join("L1P0")
     later = dataplane.wait_plan(lambda plan: len(plan.slots) == 3, "a later card")
     assert [applied.sequence for applied in dataplane.applied][-2:] == [plan.sequence, later.sequence]
@@ -116,9 +116,11 @@ def test_restarted_dataplane_receives_the_plan(
 ) -> None:
     program = pod.start(cluster_poll_ms=NEVER_POLLS)
     plan = dataplane.wait_plan(lambda plan: len(plan.slots) == 2, "a plan")
-    program.wait_event("Plan applied")  # Stopping earlier would fail the call, which is logged differently.
+    program.wait_event(
+        "Plan applied", after=START
+    )  # Stopping earlier would fail the call, which is logged differently.
     dataplane.stop()
-    program.wait_event("Dataplane connection lost")
+    program.wait_event("Dataplane connection lost", after=START)
     pod.wait_status("xkv_gateway_dataplane_up", 0)
     assert "xkv_gateway_storage_groups_active" not in pod.status()
     dataplane.start()
@@ -129,7 +131,7 @@ def test_restarted_dataplane_receives_the_plan(
 def test_rejected_plan_is_retried(pod: Pod, records: ClusterRecords, dataplane: RecordingDataplane) -> None:
     dataplane.refuse = "no thanks"
     program = pod.start(cluster_poll_ms=NEVER_POLLS)
-    program.wait_event("Dataplane rejected the plan")
+    program.wait_event("Dataplane rejected the plan", after=START)
     wait_until(lambda: dataplane.refused >= 3, "several tries")
     pod.wait_status("xkv_gateway_plan_in_sync", 0)
     assert len(program.events("Dataplane rejected the plan")) == 1
@@ -140,7 +142,7 @@ def test_rejected_plan_is_retried(pod: Pod, records: ClusterRecords, dataplane: 
 
 def test_second_instance_is_refused(pod: Pod, records: ClusterRecords, dataplane: RecordingDataplane) -> None:
     first = pod.start()
-    first.wait_event("Using cluster mode")
+    first.wait_event("Using cluster mode", after=START)
     second = pod.start()
     try:
         assert second.wait_exit() == 3
@@ -153,8 +155,8 @@ def test_corrupt_pin_is_replaced(pod: Pod, records: ClusterRecords) -> None:
     pin = pod.directory / "cluster_uuid"
     pin.write_text("rubbish")
     program = pod.start()
-    program.wait_event("Cluster pin is damaged")
-    assert program.wait_event("Cluster pinned")["cluster_uuid"] == pin.read_text().strip()
+    program.wait_event("Cluster pin is damaged", after=START)
+    assert program.wait_event("Cluster pinned", after=START)["cluster_uuid"] == pin.read_text().strip()
 
 
 def test_unreadable_record_removes_no_card(

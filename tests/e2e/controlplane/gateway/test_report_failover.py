@@ -5,14 +5,10 @@ from __future__ import annotations
 import json
 from typing import Any
 
-import pytest
-
 from akv.cli.local.cluster import LocalCluster
 from akv.cli.local.host import LocalHost
 from tests.support.cli import run_cli
 from tests.support.procs import wait_until
-
-pytestmark = pytest.mark.nightly
 
 SETTINGS = {"cluster_etcd_timeout_ms": 2000, "thread_pool_size": 1}
 

@@ -15,7 +15,7 @@ from tests.support.cluster_records import ClusterRecords
 from tests.support.etcd import EtcdCluster, run_etcd
 from tests.support.grpc_peers import ClusterHost, RecordingDataplane, serials
 from tests.support.pod import Pod
-from tests.support.procs import Program, wait_until
+from tests.support.procs import START, Program, wait_until
 
 
 class Deployment:
@@ -60,7 +60,9 @@ def test_quorum_loss_keeps_the_plan(replicated: Deployment) -> None:
         member.running.suspend()
     # A slow first read is also logged as stale, but before there is a plan.
     fingerprint = replicated.dataplane.applied[-1].fingerprint
-    replicated.pod.running.wait_event("Cluster stale", where=lambda e: e.get("fingerprint") == fingerprint)
+    replicated.pod.running.wait_event(
+        "Cluster stale", after=START, where=lambda e: e.get("fingerprint") == fingerprint
+    )
     replicated.pod.wait_status("xkv_gateway_cluster_answered", 0)
     calls = replicated.first.calls
     wait_until(lambda: replicated.first.calls >= calls + 2, "several polls went by")
@@ -69,7 +71,7 @@ def test_quorum_loss_keeps_the_plan(replicated: Deployment) -> None:
     for member in replicated.etcd.members:
         member.running.resume()
     replicated.pod.wait_status("xkv_gateway_cluster_answered", 1)
-    replicated.pod.running.wait_event("Cluster answered again")
+    replicated.pod.running.wait_event("Cluster answered again", after=START)
     assert_outages_logged_once(replicated.pod.running)
     assert len(replicated.dataplane.applied) == applied
 
@@ -107,7 +109,7 @@ def test_wiped_member_removes_no_card(deployment: Deployment, tmp_path: Path) ->
         endpoints = [*wiped.endpoints, *deployment.etcd.endpoints]
         deployment.first.endpoints = deployment.second.endpoints = endpoints
         deployment.start()
-        deployment.pod.running.wait_event("Cluster answered again")
+        deployment.pod.running.wait_event("Cluster answered again", after=START)
         deployment.records.health(deployment.records.cards["L0P0"], Health.SICK)
         deployment.dataplane.wait_plan(lambda plan: "L0P0" not in serials(plan), "the good members are read")
 
@@ -115,8 +117,8 @@ def test_wiped_member_removes_no_card(deployment: Deployment, tmp_path: Path) ->
 def _expect_failover(deployment: Deployment, reason: str) -> None:
     """Restart the gateway and expect it to reject the first host, then use the second."""
     program = deployment.pod.start(cluster_etcd_timeout_ms=30_000)  # A timeout would hide the reason.
-    assert reason in program.wait_event("Cluster stale")["why"]
-    program.wait_event("Cluster answered again")
+    assert reason in program.wait_event("Cluster stale", after=START)["why"]
+    program.wait_event("Cluster answered again", after=START)
     names = [event["event"] for event in program.events()]
     assert names.index("Cluster stale") < names.index("Cluster answered again")
     deployment.pod.wait_status("xkv_gateway_cluster_answered", 1)
@@ -133,7 +135,7 @@ def test_switching_cluster_requires_accept_cluster_uuid(deployment: Deployment, 
         for host in (deployment.first, deployment.second):
             host.uuid, host.endpoints = records.uuid, other.endpoints
         program = deployment.pod.start()
-        program.wait_event("Cluster stale")
+        program.wait_event("Cluster stale", after=START)
         assert deployment.dataplane.plan is not None
         assert deployment.dataplane.plan.cluster_uuid == deployment.records.uuid
         deployment.pod.stop()
@@ -142,7 +144,7 @@ def test_switching_cluster_requires_accept_cluster_uuid(deployment: Deployment, 
             lambda plan: serials(plan) == {"X0P0"}, "the other cluster's card"
         )
         assert plan.cluster_uuid == records.uuid
-        assert program.wait_event("Cluster pinned")["cluster_uuid"] == records.uuid
+        assert program.wait_event("Cluster pinned", after=START)["cluster_uuid"] == records.uuid
 
 
 def test_hosts_are_not_needed_after_member_discovery(deployment: Deployment) -> None:
@@ -161,6 +163,6 @@ def test_restart_during_outage_keeps_the_plan(deployment: Deployment) -> None:
     deployment.first.stop()
     deployment.second.stop()
     program = deployment.pod.start()
-    assert program.wait_event("Cluster stale")["fingerprint"] == plan.fingerprint
+    assert program.wait_event("Cluster stale", after=START)["fingerprint"] == plan.fingerprint
     deployment.pod.wait_status("xkv_gateway_plan_in_sync", 1)
     assert deployment.dataplane.plan == plan

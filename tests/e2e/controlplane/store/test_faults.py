@@ -16,8 +16,6 @@ from controlplane.store.lease import Lease
 from tests.support.etcd import EtcdCluster, EtcdMember
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.nightly
-
 PREFIX = b"/w/"
 # By the lost member's role: losing a follower must fail no call, but an election should outlast some.
 CALL_SECONDS = {"follower": 6.0, "leader": 1.5}

@@ -19,9 +19,7 @@ import pytest
 
 from tests.support.addresses import LoopbackNet
 from tests.support.etcd import EtcdCluster, EtcdMember, run_etcd
-from tests.support.procs import wait_until
-
-pytestmark = pytest.mark.nightly
+from tests.support.procs import START, wait_until
 
 KEY = base64.b64encode(b"/key").decode()
 UNHEALTHY, NOT_IN_SYNC, NO_SPACE = "unhealthy cluster", "in sync with leader", "database space exceeded"
@@ -120,7 +118,7 @@ def test_member_without_data_and_with_a_fresh_token_runs_as_another_cluster(
     leader, victim = etcd_cluster.leader(), etcd_cluster.follower()
     lose_data(victim)
     victim.start(etcd_cluster.initial_cluster, "new", token="fresh")
-    victim.running.wait_line("cluster ID mismatch")
+    victim.running.wait_line("cluster ID mismatch", after=START)
     assert victim.running.running
     assert not victim.has_leader()
     call(leader, "kv/put", key=KEY)
@@ -154,7 +152,7 @@ def test_dead_voter_of_three_must_be_removed_before_a_learner_is_added(
     first = call_despite(UNHEALTHY, leader, "cluster/member/add", **other)["member"]
     call(leader, "cluster/member/remove", ID=first["ID"])
     victim.running.kill()
-    leader.running.wait_line("peer became inactive")
+    leader.running.wait_line("peer became inactive", after=START)
     with pytest.raises(Refused, match=UNHEALTHY):
         add_learner(leader, newcomer)
     call(leader, "cluster/member/remove", ID=victim_id)

@@ -6,8 +6,6 @@ import asyncio
 import contextlib
 from pathlib import Path
 
-import pytest
-
 from controlplane.store.access import ROOT_ROLE, add_user, enable_access_control
 from controlplane.store.client import EtcdClient
 from controlplane.store.errors import Refusal, RequestRefused, StoreError, StoreUnavailable
@@ -15,8 +13,6 @@ from controlplane.store.membership import add_learner, list_members, member_stat
 from tests.support.addresses import LoopbackNet
 from tests.support.pki import TestAuthority
 from tests.support.tls_etcd import TlsEtcd, run_tls_member
-
-pytestmark = pytest.mark.nightly
 
 SECONDS = 60.0
 

@@ -17,7 +17,7 @@ from tests.support.shards import engine_spec, get, kill_shards, post, run_superv
 from tests.support.small_disk import Disk, small_disk
 from tests.support.weights_store import digest, weights_store
 
-pytestmark = [pytest.mark.root, pytest.mark.nightly]
+pytestmark = pytest.mark.root
 
 
 @pytest.fixture

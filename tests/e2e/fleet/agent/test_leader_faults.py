@@ -16,10 +16,8 @@ from tests.support.addresses import LoopbackNet
 from tests.support.agent_leader import run_leader
 from tests.support.agents import agent, write_config
 from tests.support.pki import run_authority
-from tests.support.procs import Program, python_module
+from tests.support.procs import START, Program, python_module
 from tests.support.waiting import eventually
-
-pytestmark = pytest.mark.nightly
 
 
 async def test_fails_over_from_suspended_leader(
@@ -31,7 +29,7 @@ async def test_fails_over_from_suspended_leader(
     monkeypatch.setattr(connection, "CHANNEL_OPTIONS", options)
     folder = str(run_authority().once(Role.HOST, "leader").ca.parent)
     with Program(python_module("tests.support.agent_leader", loopback_net.host(1), folder)) as first:
-        line = await asyncio.to_thread(first.wait_line, "serving at")
+        line = await asyncio.to_thread(first.wait_line, "serving at", after=START)
         async with run_leader(loopback_net.host(2)) as second:
             hosts = f"{line.split()[-1]},{second.address}"
             async with agent(write_config(agent_folder, "gpu-1", hosts)) as running:

@@ -23,7 +23,7 @@ from tests.support.agents import key_paths, write_config
 from tests.support.etcd import EtcdCluster
 from tests.support.fleet import FleetHost
 from tests.support.pki import TestAuthority
-from tests.support.procs import Program, python_module
+from tests.support.procs import START, Program, python_module
 from tests.support.shards import ENGINE, kill_shards
 from tests.support.waiting import eventually
 
@@ -115,7 +115,7 @@ async def test_adopted_shard_is_restarted_after_liveness_failure(
         first = await fleet.shard(is_running, "runs")
         agent.kill()
     with fleet.agent(config) as agent:
-        await asyncio.to_thread(agent.wait_event, "Connected to the leader", SECONDS)
+        await asyncio.to_thread(agent.wait_event, "Connected to the leader", SECONDS, after=START)
         again = await fleet.shard(is_running, "runs again")
         assert (again.generation, again.address) == (first.generation, first.address)
         # The health check starts failing: the agent stops the engine and the leader restarts it.
@@ -125,7 +125,9 @@ async def test_adopted_shard_is_restarted_after_liveness_failure(
         await writer.drain()
         failed = await fleet.shard(lambda shard: shard.failures == 1, "failed once")
         assert failed.exit_code == 128 + signal.SIGTERM
-        event = await asyncio.to_thread(agent.wait_event, "Shard is unresponsive; stopping it", SECONDS)
+        event = await asyncio.to_thread(
+            agent.wait_event, "Shard is unresponsive; stopping it", SECONDS, after=START
+        )
         assert "unresponsive: 2 health probes failed in a row" in event["reason"]
         writer.close()
         restarted = await fleet.shard(
@@ -191,7 +193,7 @@ async def test_leader_from_another_ca_is_rejected(
         **key_paths(stranger),
     )
     with fleet.agent(config) as agent:
-        await asyncio.to_thread(agent.wait_event, "Cannot connect to the leader", SECONDS)
+        await asyncio.to_thread(agent.wait_event, "Cannot connect to the leader", SECONDS, after=START)
         assert "gpu-1" not in leader.term.inventory.nodes
 
 

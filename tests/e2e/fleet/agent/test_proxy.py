@@ -10,7 +10,6 @@ from tests.support.fleet_node import fleet_node
 from tests.support.http_proxy import set_proxy
 
 
-@pytest.mark.nightly
 def test_local_cluster_forms_and_an_agent_registers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     set_proxy(monkeypatch)
     with LocalCluster(cards=1, hosts=1) as cluster, fleet_node(cluster, tmp_path / "gpu-1"):

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 import psutil
 import pytest
 
-from tests.support.procs import GUARD, Program, python_environment, wait_until
+from tests.support.procs import GUARD, START, Program, python_environment, wait_until
 
 RESTARTING = "Process exited; restarting it"
 HUNG = "Process is hung; killing it"
@@ -56,7 +56,9 @@ def supervise(script: str, **constants: float) -> Iterator[Program]:
 
 
 def serving_child(supervisor: Program, other_than: int = 0) -> int:
-    return int(supervisor.wait_event("probed", where=lambda event: event["pid"] != other_than)["pid"])
+    return int(
+        supervisor.wait_event("probed", after=START, where=lambda event: event["pid"] != other_than)["pid"]
+    )
 
 
 @pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP, signal.SIGUSR1])
@@ -71,15 +73,15 @@ def test_dead_stopped_or_failing_child_is_gone_before_its_replacement_serves(fau
 
 def test_child_that_closes_its_descriptors_but_does_not_exit_is_replaced() -> None:
     with supervise(UNREAPABLE, REAP_TIMEOUT=0.1) as supervisor:
-        pid = supervisor.wait_event("Process ended while its I/O hangs")["pid"]
-        assert supervisor.wait_event(RESTARTING)["exit_code"] == 1
+        pid = supervisor.wait_event("Process ended while its I/O hangs", after=START)["pid"]
+        assert supervisor.wait_event(RESTARTING, after=START)["exit_code"] == 1
         wait_until(lambda: not psutil.pid_exists(pid), "it is reaped later")
 
 
 def test_child_that_never_serves_is_killed() -> None:
     with supervise("import signal; signal.pause()", STARTUP_TIMEOUT=0.2) as supervisor:
-        supervisor.wait_event(HUNG)
-        supervisor.wait_event(RESTARTING)
+        supervisor.wait_event(HUNG, after=START)
+        supervisor.wait_event(RESTARTING, after=START)
 
 
 @pytest.mark.parametrize("exit_code", [0, 2])
@@ -92,7 +94,7 @@ def test_crash_loop_backs_off_up_to_the_limit(exit_code: int) -> None:
 
 def test_sigterm_ends_the_back_off() -> None:
     with supervise("raise SystemExit(2)", FIRST_BACKOFF=3600) as supervisor:
-        supervisor.wait_event(RESTARTING)
+        supervisor.wait_event(RESTARTING, after=START)
         supervisor.send_signal(signal.SIGTERM)
         assert supervisor.wait_exit() == 0
 
@@ -101,7 +103,7 @@ def test_signals_are_forwarded_and_the_exit_code_is_the_childs() -> None:
     with supervise(SERVER) as supervisor:
         serving_child(supervisor)
         supervisor.send_signal(signal.SIGHUP)
-        supervisor.wait_line("reloaded")
+        supervisor.wait_line("reloaded", after=START)
         supervisor.send_signal(signal.SIGTERM)
         assert supervisor.wait_exit() == 7
         assert not supervisor.events(RESTARTING)
@@ -157,4 +159,4 @@ def test_it_needs_no_reader_of_its_log(reader_stalls: bool) -> None:
 def test_missing_program_is_retried() -> None:
     command = [sys.executable, "-m", "controlplane.apps.akv_supervisor", "--probe-port=1", "/missing"]
     with Program(command) as supervisor:
-        assert supervisor.wait_event(RESTARTING)["exit_code"] == 127
+        assert supervisor.wait_event(RESTARTING, after=START)["exit_code"] == 127

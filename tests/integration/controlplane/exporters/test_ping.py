@@ -16,7 +16,7 @@ from controlplane.base.ping_targets import PingTarget, PingTargets, encode_targe
 from controlplane.exporters.pinger import IcmpProbe
 from tests.support.addresses import LoopbackNet
 from tests.support.cli import run_main
-from tests.support.procs import Program, python_module, wait_until
+from tests.support.procs import START, Program, python_module, wait_until
 from tests.support.prometheus import run_promtool, scrape_checked
 
 PORT = 9427
@@ -52,7 +52,7 @@ def exporter(loopback_net: LoopbackNet, targets: Path) -> Iterator[Program]:
         "controlplane.apps.akv_exporter", "ping", *arguments, "--targets", str(targets), *FAST
     )
     with Program(command) as program:
-        program.wait_event("ready")
+        program.wait_event("ready", after=START)
         yield program
 
 
@@ -61,7 +61,7 @@ def test_loss_per_destination_and_target_reload(
     exporter: Program, targets: Path, loopback_net: LoopbackNet
 ) -> None:
     source = loopback_net.host(1)
-    exporter.wait_event("targets file not usable")
+    exporter.wait_event("targets file not usable", after=START)
     # 192.0.2.0/24 is for documentation: a datagram from a loopback source never leaves this machine.
     peers = (PingTarget("near", loopback_net.host(2)), PingTarget("far", "192.0.2.1"))
     targets.write_bytes(encode_targets(PingTargets("storage-1", peers)))
@@ -86,8 +86,8 @@ def test_missing_cap_net_raw_is_reported_without_loss(loopback_net: LoopbackNet,
     arguments = ["--listen", f"{loopback_net.host(1)}:{PORT}", "--targets", str(targets), *FAST]
     command = ["setpriv", "--bounding-set", "-net_raw"]
     with Program([*command, *python_module("controlplane.apps.akv_exporter", "ping", *arguments)]) as program:
-        assert "CAP_NET_RAW" in program.wait_event("cannot ping")["reason"]
-        program.wait_event("ready")
+        assert "CAP_NET_RAW" in program.wait_event("cannot ping", after=START)["reason"]
+        program.wait_event("ready", after=START)
         metrics = wait_metrics(loopback_net.host(1), lambda m: m["ping_socket_up", ""] == 0)
         assert ("ping_loss_percent", "near") not in metrics
         assert len(program.events("cannot ping")) == 1
@@ -125,7 +125,7 @@ def test_witness_exports_no_card_metrics(loopback_net: LoopbackNet) -> None:
     address = loopback_net.host(1)
     arguments = ("--listen", f"{address}:7891", "--name", "witness-1")
     with Program(python_module("controlplane.apps.akv_exporter", "witness", *arguments)) as program:
-        program.wait_event("ready")
+        program.wait_event("ready", after=START)
         with urllib.request.urlopen(f"http://{address}:7891/metrics", timeout=15) as response:
             text = response.read().decode()
         assert 'witness="witness-1"' in text

@@ -27,7 +27,7 @@ from tests.support.cluster_hosts import (
     get_cluster,
     get_events,
 )
-from tests.support.procs import Program, python_environment, python_module, wait_until
+from tests.support.procs import START, Program, python_environment, python_module, wait_until
 from tests.support.softcard import Card
 
 TIMEOUT = 30.0
@@ -167,7 +167,9 @@ def test_unresponsive_card_is_registered_after_the_grace_period(
     with cluster_hosts(tmp_path, loopback_net, 1, AWC_CARD_CHECK_SECONDS="1") as (host,):
         cli_json(host, "create_cluster", "--name", "kv-cache")
         wait_until(lambda: cards_of(get_cluster(host)), "the card is registered", TIMEOUT, every=0.2)
-        host.running.wait_event("card check", where=lambda event: "in progress" not in event["reason"])
+        host.running.wait_event(
+            "card check", after=START, where=lambda event: "in progress" not in event["reason"]
+        )
         place = wait_check(host, "L0P1", "unchecked")
         assert "serial not verified" in place["check_text"]
         assert place["in_use"]
@@ -253,7 +255,7 @@ def test_plan_events_and_watch(host: ClusterHost, loopback_net: LoopbackNet, car
             (slot,) = plan["slots"]
             assert (slot["xdp_serial"], slot["host"], slot["routable"]) == ("L0P0", "host-1", True)
             assert cli_json(host, "plan", "--num-dbs", "64")["fingerprint"] != plan["fingerprint"]
-            follower.wait_line("joined as xdp0 of host-1")
+            follower.wait_line("joined as xdp0 of host-1", after=START)
         finally:
             follower.stop()
         numbers = [event["number"] for event in events(host)]
@@ -295,7 +297,7 @@ def start(device: str, address: str, state_dir: Path) -> Program:
     ]
     tail = ["--state-dir", str(state_dir), "--capacity", "16M"]
     program = Program([str(SOFTCARD), "serve", *arguments, *tail], name=device)
-    program.wait_event("ready")
+    program.wait_event("ready", after=START)
     return program
 
 

@@ -9,8 +9,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-import pytest
-
 from controlplane.cluster.settings import load_settings
 from tests.support.addresses import LoopbackNet
 from tests.support.cluster_hosts import ClusterHost, cli_json, cluster_hosts, get_alarms
@@ -18,8 +16,6 @@ from tests.support.paths import REPO_ROOT
 from tests.support.procs import Program, python_environment, python_module, wait_until
 from tests.support.runbook import follow_runbook
 from tests.support.softcard import card_cli, list_cards, softcard_program
-
-pytestmark = pytest.mark.nightly
 
 CONFIG = "etc/adp/awide-cluster"
 FAIL_SECOND_DRIVE = ("fault", "file-write", "error", "error=EIO", "drive=1")

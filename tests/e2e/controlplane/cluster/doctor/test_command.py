@@ -10,13 +10,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 from controlplane.cluster.doctor.docker_check import check_docker
 from tests.support.addresses import LoopbackNet
 from tests.support.cli import run_cli
 from tests.support.cluster_hosts import ClusterHost, card, cli_json, cluster_hosts, get_alarms, join_all
-from tests.support.procs import suspend, wait_until
+from tests.support.procs import START, suspend, wait_until
 from tests.support.softcard import Card
 
 
@@ -89,7 +87,7 @@ def test_checks_before_joining(tmp_path: Path, loopback_net: LoopbackNet) -> Non
 def test_member_checks_and_duplicate_card_detection(tmp_path: Path, loopback_net: LoopbackNet) -> None:
     with cluster_hosts(tmp_path, loopback_net, 2) as (first, second):
         cli_json(first, "create_cluster", "--name", "kv-cache")
-        first.running.wait_event("card written")
+        first.running.wait_event("card written", after=START)
         code, checks = report(first)
         assert checks["etcd-ports"]["result"] == "skipped"
         assert checks["exporter"]["result"] == "warning"
@@ -103,7 +101,6 @@ def test_member_checks_and_duplicate_card_detection(tmp_path: Path, loopback_net
             assert word in outcome.stdout
 
 
-@pytest.mark.nightly
 def test_hung_peer_is_an_alarm_and_the_checks_still_run(tmp_path: Path, loopback_net: LoopbackNet) -> None:
     alarm = ("service-unreachable", "host-1")
     with cluster_hosts(tmp_path, loopback_net, 2) as (first, second):
@@ -116,7 +113,6 @@ def test_hung_peer_is_an_alarm_and_the_checks_still_run(tmp_path: Path, loopback
         wait_until(lambda: alarm not in get_alarms(second), "the alarm clears")
 
 
-@pytest.mark.nightly
 def test_host_whose_own_member_is_down_is_not_ready(tmp_path: Path, loopback_net: LoopbackNet) -> None:
     with cluster_hosts(tmp_path, loopback_net, 2) as (first, second):
         join_all([first, second])

@@ -2,14 +2,11 @@
 
 import json
 
-import pytest
-
 from akv.cli.local import LocalCluster
 from tests.support.cli import cli
 from tests.support.procs import wait_until
 
 
-@pytest.mark.nightly
 def test_doctor_shows_the_workers_of_a_gateway() -> None:
     with LocalCluster(cards=1, capacity=64 << 20, hosts=1, settings={"thread_pool_size": 3}) as cluster:
 

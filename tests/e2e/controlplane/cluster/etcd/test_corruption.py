@@ -8,15 +8,11 @@ import shutil
 from collections.abc import Callable
 from pathlib import Path
 
-import pytest
-
 from controlplane.cluster.etcd.binary import find_etcd
 from controlplane.cluster.etcd.runner import EtcdConfig, EtcdExit, ExitCause, ProcessRunner, classify_exit
 from controlplane.store import kv
 from controlplane.store.client import EtcdClient
 from tests.support.addresses import LoopbackNet
-
-pytestmark = pytest.mark.nightly
 
 PAGE = 4096
 PLENTY = 1 << 40

@@ -9,8 +9,6 @@ from functools import partial
 from pathlib import Path
 from uuid import uuid4
 
-import pytest
-
 from controlplane.base.security.credentials import CredentialFiles
 from controlplane.base.security.tls import ReloadingCredentials
 from controlplane.store import kv
@@ -27,10 +25,8 @@ from tests.support.cluster_hosts import (
     join_all,
     wait_voters,
 )
-from tests.support.procs import wait_until
+from tests.support.procs import START, wait_until
 from tests.support.runbook import follow_runbook
-
-pytestmark = pytest.mark.nightly
 
 QUOTA = 2 << 20
 
@@ -45,8 +41,8 @@ def test_service_recovers_and_records_an_event(tmp_path: Path, loopback_net: Loo
     with cluster_hosts(tmp_path, loopback_net, 1, secure=True, **quota) as (host,):
         cli_json(host, "create_cluster", "--name", "kv-cache")
         asyncio.run(fill(host))
-        host.running.wait_event("etcd is out of space")
-        host.running.wait_event("etcd alarm disarmed")
+        host.running.wait_event("etcd is out of space", after=START)
+        host.running.wait_event("etcd alarm disarmed", after=START)
         logged = wait_until(
             lambda: [e for e in cli_json(host, "events")["events"] if "out of space" in e["text"]],
             "the event",
@@ -83,7 +79,7 @@ def test_recovery_in_every_membership_state(tmp_path: Path, loopback_net: Loopba
         shutil.rmtree(third.data_dir)
         asyncio.run(fill(first))
         third.start()
-        third.running.wait_event("etcd member running", 180)
+        third.running.wait_event("etcd member running", 180, after=START)
         wait_voters(first, 3, 180)
         wait_recovered(first, second, third)
         # Only a registered card can go missing, and the alarms may have delayed its registration.

@@ -19,7 +19,7 @@ from tests.support.netns_cluster.host import CardSpec
 from tests.support.netns_cluster.monitored_host import MonitoredHost
 from tests.support.procs import Program
 
-pytestmark = [*REQUIRES_NETNS, pytest.mark.nightly]
+pytestmark = REQUIRES_NETNS
 HEALTHY, SICK, UNKNOWN = 0, 1, 2
 VICTIM, OTHER = "L0P0", "L1P0"
 ALL_HEALTHY = {VICTIM: HEALTHY, OTHER: HEALTHY}

@@ -27,9 +27,7 @@ from tests.support.cluster_hosts import (
     wait_leader,
     wait_voters,
 )
-from tests.support.procs import suspend, wait_until
-
-pytestmark = pytest.mark.nightly
+from tests.support.procs import START, suspend, wait_until
 
 CARDS = {"L0P1", "L0P2", "L0P3"}
 
@@ -116,7 +114,9 @@ def test_another_members_data_is_never_served(hosts: list[ClusterHost]) -> None:
     shutil.copytree(donor.data_dir, victim.data_dir)
     donor.start()
     victim.start()
-    victim.running.wait_event("etcd member down", 30.0, where=lambda e: "its data" in e["reason"])
+    victim.running.wait_event(
+        "etcd member down", 30.0, after=START, where=lambda e: "its data" in e["reason"]
+    )
     settle(hosts)
     now = member_ids(hosts[0])
     assert now["host-3"] != ids["host-3"]
@@ -187,7 +187,7 @@ def test_host_that_was_removed_while_it_was_down_stays_out_until_add_node(hosts:
     shutil.copytree(gone.data_dir, gone.directory / "old")
     assert cli_json(hosts[0], "remove_node", "-n", gone.name)["forgotten_serials"] == []
     gone.start()
-    gone.running.wait_event("host left the cluster")
+    gone.running.wait_event("host left the cluster", after=START)
     quorum = {"members": 2, "tolerated_failures": 0}
     cluster = wait_document(hosts[0], lambda document: document["etcd_quorum"] == quorum, "two are left")
     assert [host["enabled"] for host in cluster["hosts"]] == [1, 1, 0]
@@ -202,7 +202,7 @@ def test_host_that_was_removed_while_it_was_down_stays_out_until_add_node(hosts:
     gone.start()
     assert not gone.member_file.exists()
     cli_json(gone, "add_node", "-n", hosts[0].api)
-    gone.running.wait_event("etcd data archived")
+    gone.running.wait_event("etcd data archived", after=START)
     settle(hosts)
     assert member_ids(hosts[0])[gone.name] != old_id
     document = wait_document(gone, lambda document: document["hosts"], "the hosts")

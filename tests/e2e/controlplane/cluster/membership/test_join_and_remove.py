@@ -22,7 +22,7 @@ from tests.support.cluster_hosts import (
     wait_quorum,
     wait_voters,
 )
-from tests.support.procs import Program, python_module, wait_until
+from tests.support.procs import START, Program, python_module, wait_until
 
 
 @pytest.fixture(scope="module")
@@ -123,7 +123,7 @@ def test_remove_node_with_forget_cards(hosts: list[ClusterHost]) -> None:
     slots = {serial: card["slot"] for serial, card in cards_of(get_cluster(hosts[0])).items()}
     response = cli_json(hosts[0], "remove_node", "-n", leaving.name, "--forget-cards")
     assert response == {"host": "host-3", "forgotten_serials": ["L0P3"]}
-    leaving.running.wait_event("host left the cluster")
+    leaving.running.wait_event("host left the cluster", after=START)
     document = get_cluster(hosts[0])
     assert [host["enabled"] for host in document["hosts"]] == [1, 1, 0]
     assert set(cards_of(document)) == {"L0P1", "L0P2"}

@@ -29,9 +29,7 @@ from tests.support.cluster_hosts import (
     wait_quorum,
     wait_voters,
 )
-from tests.support.procs import Program, python_module, suspend, wait_until
-
-pytestmark = pytest.mark.nightly
+from tests.support.procs import START, Program, python_module, suspend, wait_until
 
 LEARNER_SECONDS = 8
 SMALL_DISK_MEGABYTES = 150
@@ -54,7 +52,7 @@ def hosts(five: list[ClusterHost]) -> list[ClusterHost]:
     for host in five[3:]:
         if host.member_file.exists():
             cli_json(five[0], "remove_node", "-n", host.name)
-            host.running.wait_event("host left the cluster")
+            host.running.wait_event("host left the cluster", after=START)
     wait_voters(five[0], 3)
     for host in five[:3]:
         wait_until(host.etcd.has_leader, f"{host.name}'s etcd has a leader", 30.0)
@@ -94,7 +92,9 @@ def reasons(host: ClusterHost, since: int = 0) -> list[str]:
 
 def wait_reason(host: ClusterHost, text: str, seconds: float = 40.0) -> str:
     return str(
-        host.running.wait_event("etcd member down", seconds, where=lambda e: text in e["reason"])["reason"]
+        host.running.wait_event(
+            "etcd member down", seconds, after=START, where=lambda e: text in e["reason"]
+        )["reason"]
     )
 
 
@@ -210,7 +210,7 @@ def test_service_detects_removal_of_its_suspended_member(
     suspend(pid)  # etcd cannot notice its own removal now
     try:
         cli_json(hosts[0], "remove_node", "-n", host.name)
-        host.running.wait_event("host left the cluster")
+        host.running.wait_event("host left the cluster", after=START)
     finally:
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, signal.SIGCONT)

@@ -9,8 +9,6 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-import pytest
-
 from controlplane.base.addresses import parse_host_port
 from controlplane.gateway.members import MemberSource
 from controlplane.gateway.reader import ClusterReader
@@ -31,8 +29,6 @@ from tests.support.cluster_hosts import (
 )
 from tests.support.etcd import EtcdCluster
 from tests.support.procs import wait_until
-
-pytestmark = pytest.mark.nightly
 
 GATEWAYS = 4
 # The default cluster_etcd_timeout_ms of 0.5 s is too tight for a shared test machine.

@@ -12,9 +12,7 @@ import pytest
 from tests.support.addresses import LoopbackNet
 from tests.support.cli import run_cli, run_program
 from tests.support.cluster_hosts import ClusterHost, cli_json, cluster_hosts, get_members, wait_voters
-from tests.support.procs import wait_until
-
-pytestmark = pytest.mark.nightly
+from tests.support.procs import START, wait_until
 
 
 @pytest.fixture(scope="module")
@@ -25,7 +23,9 @@ def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[ClusterHost]
 
 
 def wait_reason(host: ClusterHost, text: str) -> None:
-    host.running.wait_event("etcd member down", 40.0, where=lambda event: text in event["reason"])
+    host.running.wait_event(
+        "etcd member down", 40.0, after=START, where=lambda event: text in event["reason"]
+    )
 
 
 def test_changed_peer_address_is_reported_with_the_fix(pair: list[ClusterHost]) -> None:

@@ -13,8 +13,6 @@ from tests.support.clock import SkewedClock
 from tests.support.cluster_hosts import ClusterHost, cluster_hosts, get_alarms, join_all
 from tests.support.procs import wait_until
 
-pytestmark = pytest.mark.nightly
-
 DAY_SECONDS = 86400
 
 

@@ -43,7 +43,7 @@ from tests.support.cluster_hosts import (
 from tests.support.grpc_peers import RecordingDataplane, serials
 from tests.support.pki import TestAuthority
 from tests.support.pod import Pod
-from tests.support.procs import wait_until
+from tests.support.procs import START, wait_until
 
 SECONDS = 60.0
 
@@ -130,7 +130,7 @@ def authority_of(host: ClusterHost, directory: Path) -> TestAuthority:
 def audit(host: ClusterHost, call: str, who: str) -> dict[str, Any]:
     """Wait for the audit log entry of a call."""
     return host.running.wait_event(
-        "audit", SECONDS, lambda event: event["call"].endswith(call) and event["who"] == who
+        "audit", SECONDS, lambda event: event["call"].endswith(call) and event["who"] == who, after=START
     )
 
 
@@ -237,7 +237,7 @@ def test_gateway_reads_the_cluster(hosts: list[ClusterHost], gateway: Issued, tm
         program = pod.start()
         cards = {"L0P1", "L0P2", "L0P3"}
         dataplane.wait_plan(lambda plan: serials(plan) == cards, "a plan with the cluster's cards", SECONDS)
-        program.wait_event("Cluster pinned")
+        program.wait_event("Cluster pinned", after=START)
         assert not program.events("Cluster stale")
     finally:
         pod.stop()

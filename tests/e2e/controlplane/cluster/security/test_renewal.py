@@ -18,10 +18,8 @@ from tests.support.cluster_hosts import ClusterHost, card, cli_json, cluster_hos
 from tests.support.grpc_peers import RecordingDataplane, serials
 from tests.support.pki import TestAuthority
 from tests.support.pod import Pod
-from tests.support.procs import Program, python_module, wait_until
+from tests.support.procs import START, Program, python_module, wait_until
 from tests.support.runbook import follow_runbook
-
-pytestmark = pytest.mark.nightly
 
 LIFETIME_SECONDS = 30
 TIMEOUT = 120.0
@@ -66,16 +64,19 @@ def test_renewal_and_recovery_after_expiry(hosts: list[ClusterHost], tmp_path: P
         agent = Program(python_module("akv.fleet.agent", "--config", str(config)))
         stack.callback(agent.kill)
         for program in (gateway, agent):
-            program.wait_event("Certificate renewed", TIMEOUT)
+            program.wait_event("Certificate renewed", TIMEOUT, after=START)
         for host in hosts:
-            host.running.wait_event("certificate renewed", TIMEOUT)
+            host.running.wait_event("certificate renewed", TIMEOUT, after=START)
         assert "gpu-1" in runbook.step()
 
         # The hosts stay down until every certificate has expired, including their own.
         for host in hosts:
             host.running.stop()
         for program in (gateway, agent):
-            assert "pki renew --dir" in program.wait_event("Certificate unusable", TIMEOUT)["reason"]
+            assert (
+                "pki renew --dir"
+                in program.wait_event("Certificate unusable", TIMEOUT, after=START)["reason"]
+            )
             # An attempt before the last renewal may have timed out, which is logged too.
             newest_first = [event["event"] for event in reversed(program.events())]
             since_renewal = newest_first[: newest_first.index("Certificate renewed")]

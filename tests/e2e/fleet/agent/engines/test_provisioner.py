@@ -25,8 +25,6 @@ from tests.support.paths import REPO_ROOT
 from tests.support.waiting import eventually
 from tests.support.wheels import make_wheel
 
-pytestmark = pytest.mark.nightly
-
 SECONDS = 90.0
 
 

@@ -22,7 +22,7 @@ from tests.support.paths import REPO_ROOT
 from tests.support.shards import engine_spec, get, log_text, post, run_supervisor, wait_phase
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.usefixtures("quick_polls"), pytest.mark.nightly]
+pytestmark = pytest.mark.usefixtures("quick_polls")
 
 
 async def test_shard_survives_agent_restart(shard_root: Path, loopback_net: LoopbackNet) -> None:

@@ -16,7 +16,7 @@ from controlplane.cluster.etcd.runner import EtcdConfig, ProcessRunner, archive_
 from controlplane.cluster.etcd.wal import has_data, read_member_ids
 from tests.support.addresses import LoopbackNet
 from tests.support.etcd import EtcdMember
-from tests.support.procs import Program, python_environment, wait_until
+from tests.support.procs import START, Program, python_environment, wait_until
 
 
 def etcd_config(net: LoopbackNet, directory: Path) -> EtcdConfig:
@@ -89,7 +89,7 @@ def test_etcd_does_not_outlive_a_killed_parent(tmp_path: Path, loopback_net: Loo
     arguments = [config.name, config.client_url, config.peer_url, str(config.data_dir), str(config.log_dir)]
     command = [sys.executable, "-c", OWNER, str(find_etcd().path), *arguments]
     with Program(command, env=python_environment()) as owner:
-        etcd_pid = int(owner.wait_line("child ").split()[1])
+        etcd_pid = int(owner.wait_line("child ", after=START).split()[1])
         member = EtcdMember("h1", loopback_net.host(1), config.data_dir)
         wait_until(member.has_leader, "etcd serves")
         owner.kill()
