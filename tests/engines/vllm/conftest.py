@@ -8,6 +8,7 @@ import pytest
 
 from akv.cli.local import LocalCluster
 from bench.vllm.server import VllmServer
+from tests.support.engine_log import LogMark
 from tests.support.engine_testbed import GATEWAY_SETTINGS, assert_no_exception
 from tests.support.fork_server import ForkServer, run_fork_server
 from tests.support.vllm_testbed import BLOCK_BYTES, SMALL_CHUNKS, VllmTestbed
@@ -75,7 +76,7 @@ def engine(testbed: VllmTestbed, request: pytest.FixtureRequest) -> Iterator[Vll
     testbed.wait_until_caching(server)
     testbed.evict(server)
     testbed.random.seed(f"body of {request.node.name}")
-    log_length = len(server.read_log())
+    log = LogMark(server)
     yield server
     testbed.wait_until_caching(server)
-    assert_no_exception(server.read_log()[log_length:])
+    assert_no_exception(log.read())

@@ -10,6 +10,7 @@ from akv.cli.local import LocalCluster
 from bench.vllm.server import VllmServer
 from tests.support import engine_manual
 from tests.support.akv_command import run_verify
+from tests.support.engine_log import LogMark
 from tests.support.engine_prompts import TOKENS, wait_until_caching
 from tests.support.engine_testbed import EngineTestbed, assert_no_exception
 from tests.support.vllm_testbed import SERVER_ENVIRONMENT, can_replace_prompt
@@ -46,10 +47,10 @@ def server(testbed: EngineTestbed, models: Path) -> Iterator[VllmServer]:
 @pytest.fixture
 def engine(testbed: EngineTestbed, server: VllmServer) -> Iterator[VllmServer]:
     """The shared server, which must log no exception."""
-    log_length = len(server.read_log())
+    log = LogMark(server)
     yield server
     testbed.recover()
-    assert_no_exception(server.read_log()[log_length:])
+    assert_no_exception(log.read())
 
 
 def test_cpu_tier_serves_recent_hits_and_the_longest_hit_wins(testbed: EngineTestbed, models: Path) -> None:
