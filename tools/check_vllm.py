@@ -3,7 +3,7 @@
 mypy checks the connector's imports, overrides, calls and attributes against the installed release. If the
 installed release is not the pinned release, the script also diffs the methods that the connector relies on,
 and type-checks the tests and benchmarks that import vLLM. mypy cannot evaluate conditions on
-`compat.RELEASE`, so `test_releases.py` covers the older releases instead.
+`compat.RELEASE`, so `tests/engines/releases` covers the older releases instead.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The recipes in deploy/kubernetes agree with the client. tests/engines/vllm/test_stacks.py runs them."""
+"""The recipes in deploy/kubernetes agree with the client. tests/engines/releases runs them."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""Real servers of the older vLLM releases. All other files test the newest."""
+"""Real servers of the older vLLM releases. tests/engines/vllm tests the newest."""
 
 import re
 from collections.abc import Iterator

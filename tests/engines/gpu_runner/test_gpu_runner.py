@@ -4,6 +4,7 @@ import json
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
@@ -14,9 +15,7 @@ from tests.support.engine_command import engine_command
 from tests.support.engine_testbed import assert_no_exception, assert_same_output
 from tests.support.paths import REPO_ROOT
 from tests.support.vllm_overflow import KERNEL_CHUNK, verify_overflowing_chats
-from tests.support.vllm_testbed import BLOCK, CHUNK, SMALL_CHUNKS, VllmTestbed
-
-pytestmark = pytest.mark.gpu_runner
+from tests.support.vllm_testbed import BLOCK, CHUNK, SMALL_CHUNKS, VllmTestbed, run_testbed
 
 TRITON = ENGINE_PYTHON.parents[1] / "triton"
 GPU_RUNNER: dict[str, Any] = {
@@ -37,6 +36,13 @@ MTP: dict[str, Any] = {
     },
     "block_size": KERNEL_CHUNK,
 }
+
+
+@pytest.fixture(scope="module")
+def testbed(models: Path) -> Iterator[VllmTestbed]:
+    assert TRITON.exists(), "run tools/setup-engines --triton"
+    with run_testbed(models) as testbed:
+        yield testbed
 
 
 @contextmanager
@@ -125,7 +131,7 @@ def test_client_cannot_shift_the_positions_of_a_shared_prompt(testbed: VllmTestb
 
 
 def test_full_device(testbed: VllmTestbed) -> None:
-    # Asynchronous scheduling would hide a block that is freed too early; see test_full_device.py.
+    # Asynchronous scheduling would hide a block that is freed too early; see ../vllm/test_full_device.py.
     with start_engine(
         testbed, "full-gpu-runner", "qwen3_next", SMALL_CHUNKS, no_async_scheduling=True
     ) as server:
