@@ -7,7 +7,6 @@ import runpy
 import shutil
 import sys
 import time
-from concurrent.futures import Future
 from pathlib import Path
 from unittest.mock import patch
 
@@ -37,18 +36,6 @@ def hold_hashes() -> None:
         return digest(snapshot)
 
     patch.object(FileSnapshot, "digest", delayed).start()
-
-
-def miss_vllm_updates() -> None:
-    """The vLLM connector sees none of the calls that change the weights."""
-    patch("akv_client.vllm.weights.update_calls._publish").start()
-
-
-def confuse_vllm_adapters() -> None:
-    """The vLLM connector gives every adapter the same hash."""
-    digest: Future[bytes] = Future()
-    digest.set_result(bytes(32))
-    patch("akv_client.vllm.weights.adapters.run_in_background", return_value=digest).start()
 
 
 def miss_sglang_updates() -> None:

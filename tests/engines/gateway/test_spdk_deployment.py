@@ -2,7 +2,6 @@
 
 import os
 import random
-import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -11,14 +10,13 @@ import pytest
 import yaml
 
 from akv.cli.local.gateway import LocalGateway
-from bench.vllm.server import ENGINE_PYTHON, VllmServer, connector_config
+from bench.vllm.server import VllmServer, connector_config
 from controlplane.base.security.credentials import CredentialFiles
 from tests.support.addresses import LoopbackNet
 from tests.support.backends import needs_spdk
 from tests.support.cluster_hosts import ClusterHost, cards_of, cli_json, cluster_hosts, get_cluster, join_all
 from tests.support.engine_testbed import TIMEOUTS, assert_same_output
 from tests.support.gateway_yaml import changed
-from tests.support.paths import REPO_ROOT
 from tests.support.procs import wait_until
 from tests.support.softcard import Card, list_cards
 from tests.support.vllm_testbed import BLOCK
@@ -82,7 +80,9 @@ def gateway(hosts: list[ClusterHost], short_path: Path) -> Iterator[LocalGateway
         yield gateway
 
 
-def test_log_status_file_and_reuse_after_an_engine_restart(gateway: LocalGateway, tmp_path: Path) -> None:
+def test_log_status_file_and_reuse_after_an_engine_restart(
+    gateway: LocalGateway, models: Path, tmp_path: Path
+) -> None:
     wait_until(
         lambda: gateway.metrics().get(("xkv_gateway_storage_groups_active", "")) == CARDS, "active cards"
     )
@@ -90,10 +90,9 @@ def test_log_status_file_and_reuse_after_an_engine_restart(gateway: LocalGateway
     assert "Using cluster mode" in log
     assert f"Initializing NVMeSpdkBackend with {CARDS} storage devices" in log
 
-    subprocess.run([ENGINE_PYTHON, "-m", "tests.support.tiny_models", tmp_path], cwd=REPO_ROOT, check=True)
     engine = VllmServer(
         "engine",
-        tmp_path / "llama",
+        models / "llama",
         tmp_path,
         {"AKV_GATEWAY_SOCKET": gateway.socket, "OMP_NUM_THREADS": 1},
         kv_transfer_config=connector_config(chunk_tokens=BLOCK, **TIMEOUTS),

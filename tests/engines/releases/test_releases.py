@@ -60,26 +60,32 @@ def cached_tokens(server: VllmServer, prompt: list[int]) -> int:
     return completion.cached_tokens
 
 
-@pytest.mark.parametrize(("model", "ranks"), [("llama", 2), ("mla", 2), ("gemma3", 1), ("qwen3_next", 1)])
+def check_restored_or_recomputed(testbed: VllmTestbed, server: VllmServer) -> None:
+    for fault in ("corrupt", "error"):
+        prompt = testbed.tokens(PROMPT_BLOCKS * BLOCK + 5)
+        assert cached_tokens(server, prompt) == 0
+        assert cached_tokens(server, prompt) == PROMPT_BLOCKS * BLOCK
+        with testbed.card_fault(f"retrieve {fault} after=1 count=1"):
+            cached_tokens(server, prompt)
+            assert testbed.affected_cards()
+    assert server.metric("akv_load_bytes_total") > 0
+
+
+@pytest.mark.parametrize(("model", "ranks"), [("llama", 2), ("gemma3", 1), ("qwen3_next", 1)])
 def test_prompt_is_restored_or_recomputed(testbed: VllmTestbed, release: int, model: str, ranks: int) -> None:
     if ranks == 1 and release < HYBRID_SINCE:
         pytest.skip("a hybrid model is refused")
     with serve(testbed, release, model, tensor_parallel_size=ranks) as server:
-        for fault in ("corrupt", "error"):
-            prompt = testbed.tokens(PROMPT_BLOCKS * BLOCK + 5)
-            assert cached_tokens(server, prompt) == 0
-            assert cached_tokens(server, prompt) == PROMPT_BLOCKS * BLOCK
-            with testbed.card_fault(f"retrieve {fault} after=1 count=1"):
-                cached_tokens(server, prompt)
-                assert testbed.affected_cards()
-        assert server.metric("akv_load_bytes_total") > 0
+        check_restored_or_recomputed(testbed, server)
 
 
 def test_ranks_of_mla_store_one_copy_which_another_size_restores(testbed: VllmTestbed, release: int) -> None:
     prompt = testbed.tokens(PROMPT_BLOCKS * BLOCK + 5)
-    for ranks, expected in ((2, 0), (1, PROMPT_BLOCKS * BLOCK)):
-        with serve(testbed, release, "mla", tensor_parallel_size=ranks) as server:
-            assert cached_tokens(server, prompt) == expected
+    with serve(testbed, release, "mla", tensor_parallel_size=2) as server:
+        assert cached_tokens(server, prompt) == 0
+        check_restored_or_recomputed(testbed, server)
+    with serve(testbed, release, "mla") as server:
+        assert cached_tokens(server, prompt) == PROMPT_BLOCKS * BLOCK
 
 
 def test_restored_request_passes_an_older_request_that_needs_its_blocks(

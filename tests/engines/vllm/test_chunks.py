@@ -8,13 +8,7 @@ from bench.vllm.server import VllmServer
 from tests.support.engine_testbed import assert_no_exception
 from tests.support.vllm_overflow import verify_overflowing_chats
 from tests.support.vllm_requests import check_hostile_client
-from tests.support.vllm_testbed import (
-    BLOCK,
-    CHUNK,
-    VllmTestbed,
-    can_replace_prompt,
-    reset_device,
-)
+from tests.support.vllm_testbed import BLOCK, CHUNK, VllmTestbed, reset_device
 
 # A position inside the second chunk, at which every model has the end of a block.
 INSIDE = CHUNK + 2 * BLOCK
@@ -22,7 +16,7 @@ INSIDE = CHUNK + 2 * BLOCK
 
 def start_server(testbed: VllmTestbed, model: str, *, has_tier: bool) -> Iterator[VllmServer]:
     name = f"chunks-{model}{'-tier' if has_tier else ''}"
-    with testbed.connector_server(name, model, has_tier=has_tier, chat_template="{{ '<7>' }}") as server:
+    with testbed.connector_server(name, model, has_tier=has_tier) as server:
         testbed.reference(model)
         yield server.wait_ready()
         assert_no_exception(server.read_log())
@@ -33,9 +27,10 @@ def server(testbed: VllmTestbed, request: pytest.FixtureRequest) -> Iterator[Vll
     yield from start_server(testbed, request.param, has_tier=False)
 
 
-@pytest.fixture(scope="module", params=["llama", "gemma3", "qwen3_next"])
-def tiered(testbed: VllmTestbed, request: pytest.FixtureRequest) -> Iterator[VllmServer]:
-    yield from start_server(testbed, request.param, has_tier=True)
+@pytest.fixture(scope="module")
+def tiered(testbed: VllmTestbed) -> Iterator[VllmServer]:
+    """A recurrent model. tests/engines/emulated runs the same tier with the other layouts."""
+    yield from start_server(testbed, "qwen3_next", has_tier=True)
 
 
 def test_hostile_client_changes_no_output(testbed: VllmTestbed, server: VllmServer) -> None:
@@ -120,7 +115,3 @@ def test_failed_load_behind_the_tier_is_recomputed(testbed: VllmTestbed, tiered:
     assert tiered.metric("akv_load_failed_blocks_total") > failures
     testbed.evict(tiered)
     testbed.verify(tiered, prompt)
-
-
-def test_client_cannot_replace_a_prompt_behind_the_tier(tiered: VllmServer) -> None:
-    assert not can_replace_prompt(tiered)

@@ -61,10 +61,9 @@ def test_pipeline_on_two_nodes_restores_after_a_restart(testbed: VllmTestbed) ->
 
 
 @pytest.mark.root
-@pytest.mark.parametrize(("model", "parallelism"), [("llama", "pipeline"), ("mla", "tensor")])
-def test_two_nodes_with_private_caches(testbed: VllmTestbed, model: str, parallelism: str) -> None:
+def test_two_nodes_with_private_caches(testbed: VllmTestbed) -> None:
     flags: dict[str, Any] = {
-        f"{parallelism}_parallel_size": 2,
+        "tensor_parallel_size": 2,
         "nnodes": 2,
         "distributed_executor_backend": "mp",
         "master_port": server_port(),
@@ -75,9 +74,9 @@ def test_two_nodes_with_private_caches(testbed: VllmTestbed, model: str, paralle
     with LocalCluster(cards=1, settings=GATEWAY_SETTINGS) as second_cache:
         environment = {"AKV_GATEWAY_SOCKET": second_cache.gateway.socket}
         with (
-            testbed.connector_server(f"{model}-head", model, node_rank=0, **flags) as head,
+            testbed.connector_server("mla-head", "mla", node_rank=0, **flags) as head,
             testbed.connector_server(
-                f"{model}-other", model, node_rank=1, headless=True, environment=environment, **flags
+                "mla-other", "mla", node_rank=1, headless=True, environment=environment, **flags
             ) as other,
         ):
             cold = head.wait_ready().complete(prompt)

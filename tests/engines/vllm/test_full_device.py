@@ -1,4 +1,7 @@
-"""Blocks are stored intact while the device's KV cache is full and vLLM reuses them at once."""
+"""Recurrent states are stored intact while the device's KV cache is full and vLLM reuses its blocks at once.
+
+`test_chunks.py` overflows the device with attention blocks.
+"""
 
 import pytest
 
@@ -6,11 +9,6 @@ from bench.vllm.server import VllmServer
 from tests.support.engine_testbed import assert_no_exception
 from tests.support.vllm_overflow import verify_overflowing_chats
 from tests.support.vllm_testbed import SMALL_CHUNKS, VllmTestbed
-
-
-@pytest.mark.parametrize("engine", ["dense", "window"], indirect=True)
-def test_attention_blocks(testbed: VllmTestbed, engine: VllmServer) -> None:
-    verify_overflowing_chats(testbed, [engine], testbed.reference_for(engine), chats=32)
 
 
 @pytest.mark.parametrize("engine", ["state"], indirect=True)

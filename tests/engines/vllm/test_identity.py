@@ -23,6 +23,7 @@ def driver(testbed: VllmTestbed) -> Iterator[Any]:
         yield process.wait_ready().rpc
 
 
+@pytest.mark.gate
 def test_every_setting_is_classified(driver: Any, models: Path) -> None:
     llama = str(models / "llama")
     remote_code = {"auto_map": {"AutoTokenizer": "tokenization.Tokenizer"}}

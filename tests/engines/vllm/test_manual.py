@@ -82,6 +82,7 @@ def test_cpu_tier_serves_recent_hits_and_the_longest_hit_wins(testbed: EngineTes
         assert_no_exception(server.read_log())
 
 
+@pytest.mark.gate
 def test_prompt_survives_a_killed_engine(testbed: EngineTestbed, engine: VllmServer) -> None:
     def restart() -> None:
         engine.kill()
@@ -91,18 +92,22 @@ def test_prompt_survives_a_killed_engine(testbed: EngineTestbed, engine: VllmSer
     engine_manual.check_restart(testbed, engine, restart)
 
 
+@pytest.mark.gate
 def test_hit_ends_at_a_changed_token(testbed: EngineTestbed, engine: VllmServer) -> None:
     engine_manual.check_changed_token(testbed, engine)
 
 
+@pytest.mark.gate
 def test_other_salt_misses(testbed: EngineTestbed, engine: VllmServer) -> None:
     engine_manual.check_isolation(testbed, engine, "cache_salt")
 
 
+@pytest.mark.gate
 def test_client_cannot_replace_the_prompt_of_a_chat(engine: VllmServer) -> None:
     assert not can_replace_prompt(engine)
 
 
+@pytest.mark.gate
 def test_other_weights_miss(testbed: EngineTestbed, engine: VllmServer, models: Path) -> None:
     def load_weights(model: str) -> None:
         # As in vLLM's own procedure, the reset comes before the update.
@@ -114,6 +119,7 @@ def test_other_weights_miss(testbed: EngineTestbed, engine: VllmServer, models: 
     engine_manual.check_weight_update(testbed, engine, load_weights)
 
 
+@pytest.mark.gate
 def test_akv_verify_passes(testbed: EngineTestbed, engine: VllmServer) -> None:
     def passes() -> bool:
         passed, causes = run_verify(engine.url, "--max-context", 2 * TOKENS)
@@ -123,13 +129,16 @@ def test_akv_verify_passes(testbed: EngineTestbed, engine: VllmServer) -> None:
     testbed.cluster.wait_until(passes, "akv verify to see its restores")
 
 
+@pytest.mark.gate
 def test_corrupted_block_is_recomputed(testbed: EngineTestbed, engine: VllmServer) -> None:
     engine_manual.check_corrupted_block(testbed, engine, engine.metric)
 
 
+@pytest.mark.gate
 def test_requests_outlive_the_cards(testbed: EngineTestbed, engine: VllmServer) -> None:
     engine_manual.check_dead_cards(testbed, engine)
 
 
+@pytest.mark.gate
 def test_requests_outlive_the_gateway(testbed: EngineTestbed, engine: VllmServer) -> None:
     engine_manual.check_dead_gateway(testbed, engine)

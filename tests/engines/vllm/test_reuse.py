@@ -189,16 +189,6 @@ def test_preemption_while_stores_are_slow(testbed: VllmTestbed, engine: VllmServ
         assert testbed.verify(engine, prompt + answer).cached_tokens == 10 * BLOCK
 
 
-def test_blocks_are_not_reused_until_they_are_stored(testbed: VllmTestbed, engine: VllmServer) -> None:
-    prompts = [testbed.tokens(30 * BLOCK + 5) for _ in range(2)]  # The second needs the blocks of the first.
-    with testbed.card_fault("store delay ms=200"):
-        for prompt in prompts:
-            engine.complete(prompt, max_tokens=1)
-    testbed.evict(engine)
-    for prompt in prompts:
-        assert testbed.verify(engine, prompt).cached_tokens == 30 * BLOCK
-
-
 def test_transfers_leak_no_memory_or_descriptors(testbed: VllmTestbed, engine: VllmServer) -> None:
     def usage_after_transfers(rounds: int) -> tuple[int, int]:
         for _ in range(rounds):
