@@ -36,8 +36,13 @@ def team(cluster: Release, log_dir: Path) -> Iterator[Release]:
         yield release
 
 
-def wait_logged(namespace: Namespace, pod: str, container: str, text: str) -> None:
-    wait_for(lambda: text in namespace.kubectl("logs", pod, "-c", container), f"{pod} logs {text!r}")
+def wait_logged(namespace: Namespace, pod: str, container: str, text: str, after: str = "") -> None:
+    """Wait until the running container has logged `text`. `after` is its log up to the test's action."""
+
+    def is_logged() -> bool:
+        return text in namespace.kubectl("logs", pod, "-c", container).removeprefix(after)
+
+    wait_for(is_logged, f"{pod} logs {text!r}")
 
 
 def test_namespace_gets_credentials_only_once_it_is_allowed(
@@ -116,8 +121,9 @@ def test_processes_restart_without_the_api_server(cluster: Release, storage: Sto
         with host.expect_restart("cluster"):
             host.process("cluster").kill()
         gateway = team.pods()[0]
+        earlier = team.namespace.kubectl("logs", gateway.name, "-c", "akv-control")
         gateway.process("akv-control").kill()
-        wait_logged(team.namespace, gateway.name, "akv-control", "is unavailable")
+        wait_logged(team.namespace, gateway.name, "akv-control", "is unavailable", after=earlier)
         wait_settled(storage, [team])
     change_routes("delete")
 

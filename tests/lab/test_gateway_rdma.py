@@ -21,7 +21,7 @@ from tests.support.backends import needs_spdk
 from tests.support.blocks import KIB, MIB, count_hits, random_keys, region_buffers, store_blocks
 from tests.support.dataplane import Dataplane, TestCard
 from tests.support.paths import REPO_ROOT
-from tests.support.procs import START, python_environment, wait_until
+from tests.support.procs import mark_logs, python_environment, wait_until
 from tests.support.roce import RDMA_PATH
 from tests.support.softcard import Card
 
@@ -160,8 +160,9 @@ def test_authentication(gateway: Dataplane, client: Client, secret: Path, tmp_pa
     with roce.start_card(tmp_path, "--dhchap-secret-file", str(secret)):
         attach(gateway, verify=True)
         assert count_hits(client, store_blocks(client, 2)) == 2
+    mark = mark_logs()
     with roce.start_card(tmp_path, "--dhchap-secret-file", str(roce.generate_secret(tmp_path))) as card:
-        card.wait_event("authentication_failed", after=START)
+        card.wait_event("authentication_failed", after=mark)
         wait_until(lambda: gateway.card(SERIAL).fault == "auth-failed", "the refusal", every=POLL_SECONDS)
     with roce.start_card(tmp_path) as impostor:
         # Each initiator has its own words for a card that does not authenticate.

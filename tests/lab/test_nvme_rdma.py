@@ -17,7 +17,7 @@ from controlplane.base.card_cli import CardCli
 from controlplane.base.identify import CardIdentifier, IdentifyError
 from tests.support import roce
 from tests.support.paths import REPO_ROOT
-from tests.support.procs import START, Program, wait_until
+from tests.support.procs import Program, mark_logs, wait_until
 from tests.support.roce import RDMA_PATH
 from tests.support.softcard import Card, softcard_program
 
@@ -127,13 +127,14 @@ async def test_discovery_lists_and_identifies_both_paths(card: Card) -> None:
 
 
 def test_card_follows_its_address_when_the_device_is_removed(card: Card) -> None:
+    mark = mark_logs()
     # Soft RoCE finishes the removal only when the card has exited.
     removal = Program(["rdma", "link", "delete", "rxe1"], name="rdma")
-    card.wait_event("listener_lost", after=START)
+    card.wait_event("listener_lost", after=mark)
     roce.run(f"ip address delete {RDMA_PATH.traddr}/24 dev roce1")
     roce.run(f"ip address add {RDMA_PATH.traddr}/24 dev roce0")
     try:
-        card.wait_event("listener_restored", after=START)
+        card.wait_event("listener_restored", after=mark)
     finally:
         card.stop()
         removal.wait_exit()

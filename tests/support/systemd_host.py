@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -31,6 +32,14 @@ class SystemdHost:
     def wait(self, command: str) -> None:
         """Repeat a command until it succeeds."""
         wait_for(lambda: self.succeeds(command), f"{command} on {self.name}")
+
+    def mark_journal(self) -> str:
+        """Return the current time, for `wait_journal`. Call it before the action whose line is expected."""
+        return self.shell("date +@%s.%6N")
+
+    def wait_journal(self, unit: str, pattern: str, *, after: str) -> None:
+        """Wait until a unit logs a line that follows the mark and matches a pattern of `grep`."""
+        self.wait(f"journalctl --unit {unit} --since {after} | grep {shlex.quote(pattern)}")
 
     def show(self, unit: str, name: str) -> str:
         """Return a property of a unit."""

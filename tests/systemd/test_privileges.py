@@ -84,10 +84,6 @@ def wait_client(host: SystemdHost, command: str, outcome: str = "hit") -> None:
     host.wait(f'[ "$({command}\n)" = {outcome} ]')
 
 
-def wait_log(host: SystemdHost, unit: str, text: str) -> None:
-    host.wait(f"journalctl --unit {unit} | grep -F '{text}'")
-
-
 @pytest.fixture(scope="module")
 def host(dist: Path, log_dir: Path) -> Iterator[SystemdHost]:
     """A single server that has become a cluster host, with a gateway. Its namespace `cleared` was cleared."""
@@ -143,8 +139,9 @@ def test_gateway_reads_the_local_cards_drive(host: SystemdHost) -> None:
 
 def test_gateway_renews_its_certificate_also_after_root_has(host: SystemdHost) -> None:
     host.shell(f"clustercli pki renew --dir {CERTIFICATES}")
+    mark = host.mark_journal()
     host.shell(f"{PYTHON} - {CERTIFICATES}", AGE)
-    host.wait("journalctl --unit akv-serve | grep 'Certificate renewed'")
+    host.wait_journal("akv-serve", "Certificate renewed", after=mark)
 
 
 def test_two_programs_serve_another_group_as_a_second_gateway(host: SystemdHost) -> None:
@@ -196,8 +193,9 @@ def test_shard_runs_as_the_agents_user_and_outlives_it(host: SystemdHost) -> Non
     host.shell(f"{PYTHON} - /etc/akv/agent", AGE)
     edits = "/^node_id:/s/:.*/: storage-1-node/; /^cluster_hostname:/s/:.*/: 127.0.0.1/"
     host.shell(f"sed -i -e '{edits}' -e '$a gateway_socket: /run/akv/gateway.sock' /etc/akv/agent.yaml")
+    mark = host.mark_journal()
     host.shell("systemctl enable --now akv-shards akv-agent")
-    wait_log(host, "akv-agent", "Certificate renewed")
+    host.wait_journal("akv-agent", "Certificate renewed", after=mark)
     host.shell("cat >/usr/local/bin/vllm; chmod 755 /usr/local/bin/vllm", VLLM)
     host.shell("cat >/root/model.yaml; clustercli fleet models apply /root/model.yaml --wait", MODEL_YAML)
     host.wait("test -e /var/lib/akv/agent-home/started")

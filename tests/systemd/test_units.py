@@ -38,9 +38,10 @@ def host(dist: Path, log_dir: Path) -> Iterator[SystemdHost]:
         host.shell("systemctl enable --now awide-prometheus")
         host.shell("clustercli pki issue --role gateway --name gpu-1 --out /etc/akv/gateway")
         host.shell(f"cat >{SETTINGS}", "cluster_hostname: 127.0.0.1\n")
+        mark = host.mark_journal()
         host.shell("systemctl reload akv-serve")
         advice = "dhchap_secret_file: /etc/adp/awide-cluster/card.secret"
-        host.wait(f"journalctl --unit akv-serve | grep -F '{advice}'")
+        host.wait_journal("akv-serve", advice, after=mark)
         host.shell(f"echo '{advice}' >>{SETTINGS}; systemctl reload akv-serve")
         wait_client(host, 'client.put(["key"], [b"value"]) == [Status.OK]')
         yield host
@@ -86,8 +87,9 @@ def test_reload_restarts_only_what_a_setting_needs(host: SystemdHost) -> None:
 
     card = pid_of("akv-softcard serve")
     dataplane = pid_of("-m dataplane")
+    mark = host.mark_journal()
     host.shell(f"echo 'log_level: debug' >>{SETTINGS}; systemctl reload akv-serve")
-    host.wait("journalctl --unit akv-serve | grep 'Configuration reloaded.*akv-dataplane'")
+    host.wait_journal("akv-serve", "Configuration reloaded.*akv-dataplane", after=mark)
     assert pid_of("-m dataplane") == dataplane
 
     assert not host.succeeds(f"echo 'hugepages_size: {1 << 47}' >>{SETTINGS}; systemctl reload akv-serve")
@@ -119,9 +121,10 @@ def test_reload_during_startup_leaves_the_unit_running(host: SystemdHost) -> Non
 
 @pytest.mark.parametrize("mistake", ["no_such_setting: 1", "core_list: 4000-4001"])
 def test_cards_start_beside_a_broken_gateway(host: SystemdHost, mistake: str) -> None:
+    mark = host.mark_journal()
     host.shell(f"echo '{mistake}' >>{SETTINGS}; systemctl restart akv-serve")
     host.shell("akv-softcard ctl --id xdp0 stats")
-    host.wait(f"journalctl --unit akv-serve | grep {mistake.partition(':')[0]}")
+    host.wait_journal("akv-serve", mistake.partition(":")[0], after=mark)
     host.shell(f"sed -i '$d' {SETTINGS}; systemctl reload akv-serve")
     wait_hit(host)
 

@@ -35,7 +35,7 @@ from tests.support.local_reads import (
 )
 from tests.support.nvme_tcp import Host, Queue
 from tests.support.other_user import open_to_others
-from tests.support.procs import DEFAULT_TIMEOUT, GUARD, START, python_module
+from tests.support.procs import DEFAULT_TIMEOUT, GUARD, mark_logs, python_module
 from tests.support.softcard import Card
 from tests.support.tenant_values import ALICE
 
@@ -128,12 +128,13 @@ def test_strangers_lingering_socket_does_not_block_the_card(rig: Rig, in_backlog
         ticket = Ticket.of(host)
         if in_backlog:
             resource.prlimit(card.pid, resource.RLIMIT_NOFILE, (3, 3))
+        mark = mark_logs()
         card.suspend()
         with ticket.connect() as connection:
             give_away(connection, bytes(20), [lingering_socket(stack)])
         card.resume()
         if not in_backlog:
-            card.wait_event("local_reader_refused", after=START)
+            card.wait_event("local_reader_refused", after=mark)
         assert Ticket.of(host) == ticket
         assert card.stop() == 0
 

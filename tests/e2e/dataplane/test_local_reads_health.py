@@ -25,7 +25,7 @@ from tests.support.local_reads import (
     write_secrets,
 )
 from tests.support.loop_devices import set_plugged, write_at
-from tests.support.procs import START, wait_until
+from tests.support.procs import mark_logs, wait_until
 from tests.support.tenant_values import ALICE, BOB, CANARY, Tenant
 
 pytestmark = needs_throttles()
@@ -91,14 +91,16 @@ def test_drive_whose_reads_fail_is_reported_and_recovers(rig: Rig) -> None:
     key, spared = store(client, ALICE), store(client, ALICE)
     buffer = canary_buffer(client)
 
+    mark = mark_logs()
     set_plugged(drives[1], plugged=False)
     assert not hits(client, ALICE, key, buffer)
     assert metric(gateway, card, "local_read_errors_total") == 1
     assert not client.is_busy(buffer)
-    assert str(drives[1]) in card.wait_event("drive_failed", after=START)["error"]
+    assert str(drives[1]) in card.wait_event("drive_failed", after=mark)["error"]
 
+    mark = mark_logs()
     set_plugged(drives[1], plugged=True)
-    assert card.wait_event("drive_recovered", after=START)["path"] == str(drives[1])
+    assert card.wait_event("drive_recovered", after=mark)["path"] == str(drives[1])
     wait_until(lambda: hits_locally(gateway, card, client, ALICE, spared), "a local hit")
     wait_until(lambda: card.stats()["pinned_segments"] == 0, "no segment is pinned")
 
@@ -113,6 +115,7 @@ def test_slow_drive_is_found_under_local_reads_alone(rig: Rig) -> None:
     client = rig.client(gateway, ALICE)
     keys = [store(client, ALICE) for _ in range(8)]
     buffers = region_buffers(client, len(keys), VALUE_BYTES)
+    mark = mark_logs()
     card_throttle.limit(bytes_per_s=4 * MIB)
     gateway_throttle.limit(bytes_per_s=4 * MIB)
     read_before = [drive["bytes_read"] for drive in card.stats()["drives"]]
@@ -126,7 +129,7 @@ def test_slow_drive_is_found_under_local_reads_alone(rig: Rig) -> None:
 
     def is_reported() -> bool:
         restore()
-        return bool(card.events("drive_slow"))
+        return bool(card.events("drive_slow", after=mark))
 
     wait_until(is_reported, "the card reports a slow drive", every=0)
     assert [event["error"].split(":")[0] for event in card.events("drive_slow")] == [str(slow)]

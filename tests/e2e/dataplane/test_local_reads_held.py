@@ -28,7 +28,7 @@ from tests.support.local_reads import (
     wait_local_reads,
     wait_self_tests,
 )
-from tests.support.procs import START, wait_until
+from tests.support.procs import mark_logs, wait_until
 from tests.support.softcard import Card
 from tests.support.tenant_values import ALICE, BOB, fill_with_canary, written_bytes
 
@@ -314,10 +314,11 @@ def test_card_returns_without_a_drive_that_hangs_for_everyone(rig: Rig) -> None:
     client = rig.client(gateway, ALICE)
     key, healthy_key = store_on(gateway, card, client), store_on(gateway, healthy, client)
     buffer = canary_buffer(client)
+    mark = mark_logs()
     request = hold_read(gateway, throttle, client, key, buffer)
     assert request.result() == [MISS]
     assert client.counters["deadlines"] == 0
-    assert card.wait_event("drive_dropped", after=START)["path"] == str(drives[0])
+    assert card.wait_event("drive_dropped", after=mark)["path"] == str(drives[0])
     assert hits_locally(gateway, healthy, client, ALICE, healthy_key)
 
     wait_until(lambda: not os.listdir(f"/proc/{card.pid}/fd"), "the card has closed its drives")

@@ -17,7 +17,7 @@ from akv_client import Client, Status
 
 from tests.support.blocks import MIB, assert_round_trip
 from tests.support.dataplane import Dataplane, TestCard
-from tests.support.procs import DEFAULT_TIMEOUT, START, wait_until
+from tests.support.procs import DEFAULT_TIMEOUT, mark_logs, wait_until
 
 HEADER = struct.Struct("<IIHHIQQ")
 MAGIC = 0x31564B41
@@ -143,9 +143,10 @@ def test_descriptor_exhaustion_only_delays_new_sessions(tmp_path: Path) -> None:
         dataplane.apply([TestCard("M0")])
         with dataplane.client() as client:
             limit = dataplane.descriptors() + 10
+            mark = mark_logs()
             resource.prlimit(dataplane.running.pid, resource.RLIMIT_NOFILE, (limit, limit))
             flood = [connect(dataplane) for _ in range(40)]
-            dataplane.running.wait_event("accept_paused", after=START)
+            dataplane.running.wait_event("accept_paused", after=mark)
             assert_round_trip(client)
             time.sleep(0.7)  # Covers several 200 ms retries, which must not be logged.
             assert len(dataplane.running.events("accept_paused")) == 1

@@ -8,13 +8,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
+from akv.v1.dataplane_pb2 import CardStatus
 from akv_client import Client, Status
 
-from akv.v1.dataplane_pb2 import CardStatus
 from tests.support.addresses import LoopbackNet
 from tests.support.blocks import count_hits, random_keys, region_buffers, store_blocks, store_on_each_card
 from tests.support.dataplane import Dataplane, TestCard
-from tests.support.procs import START, wait_until
+from tests.support.procs import mark_logs, wait_until
 from tests.support.softcard import Card
 
 SERIALS = ("L0P0", "L0P1", "L1P0", "L1P1")
@@ -56,9 +56,9 @@ class FourCards:
 
     def assert_stays_out_until_cleared(self) -> None:
         before = self.commands("store")
-        readmissions = len(self.dataplane.running.events("card_circuit_closed"))
+        mark = mark_logs()
         wait_until(lambda: self.commands("store") > before + PROBE_LANES, "a probe to fail", RECOVERY_SECONDS)
-        assert len(self.dataplane.running.events("card_circuit_closed")) == readmissions
+        assert not self.dataplane.running.events("card_circuit_closed", after=mark)
         self.dataplane.wait_active(HEALTHY)
         assert all(count_hits(self.client, self.blocks[serial]) == BLOCKS_PER_CARD for serial in HEALTHY)
         self.faulty.fault("clear")
@@ -96,11 +96,12 @@ def four(
 
 
 def test_new_chats_avoid_a_card_that_cannot_write(four: FourCards) -> None:
+    mark = mark_logs()
     four.faulty.fault("file-write", "error", "error=EIO")
     chats = [store_blocks(four.client, 2, 100) for _ in range(400)]
     assert all(four.client.match_prefix(list(chat)) == 2 for chat in chats)
     assert (four.status().active, four.status().fault) == (False, "command-errors")
-    assert four.dataplane.running.wait_event("card_circuit_opened", after=START)["serial"] == FAULTY
+    assert four.dataplane.running.wait_event("card_circuit_opened", after=mark)["serial"] == FAULTY
     four.assert_stays_out_until_cleared()
 
 
@@ -202,9 +203,10 @@ def test_slow_card_delays_only_its_own_chats(four: FourCards) -> None:
         four.client.match_prefix(random_keys(1))
         return four.status().fault == "slow"
 
+    mark = mark_logs()
     four.faulty.fault("io", "delay", "ms=400")
     wait_until(is_slow, "the card to be judged slow")
-    four.dataplane.running.wait_event("card_slow", after=START, where=lambda event: event["serial"] == FAULTY)
+    four.dataplane.running.wait_event("card_slow", after=mark, where=lambda event: event["serial"] == FAULTY)
     own = dict([next(iter(four.blocks[FAULTY].items()))])
     assert four.client.match_prefix(list(own)) == count_hits(four.client, own) == 1
 
@@ -264,8 +266,9 @@ def test_connection_limit_is_named(
     ):
         for _ in range(4 - accepted):
             other_hosts.enter_context(card.host())
+        mark = mark_logs()
         dataplane.apply([TestCard.of(card)], wait_active=False)
-        event = dataplane.running.wait_event("card_state", after=START, where=lambda event: event["fault"])
+        event = dataplane.running.wait_event("card_state", after=mark, where=lambda event: event["fault"])
         assert event["fault"] == dataplane.card(card.serial).fault == "connection-limit"
         assert "--max-connections" in event["reason"]
         other_hosts.close()

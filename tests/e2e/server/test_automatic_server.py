@@ -19,7 +19,7 @@ from controlplane.base.server_paths import ServerPaths, is_serving
 from tests.support.akv_command import START_TIMEOUT
 from tests.support.blocks import count_hits, store_blocks
 from tests.support.other_user import BECOME_OTHER, give_away, open_to_others
-from tests.support.procs import START, Program, python_environment, python_module, wait_until
+from tests.support.procs import START, Program, mark_logs, python_environment, python_module, wait_until
 from tests.support.stand_in_engine import install_stand_in
 
 SMALL = "--capacity=64M"
@@ -130,10 +130,11 @@ def test_explicit_server_takes_over_and_the_engine_reconnects(user: User) -> Non
     engine = user.start_engine(SMALL)
     drive = user.drive("nvme")
     with akv_client.connect(user.paths.gateway_socket, namespace="test", timeout=60) as client:
+        mark = mark_logs()
         server = user.start("serve", drive, SMALL)
         server.wait_line("Ready", START_TIMEOUT, after=START)
         wait_until(lambda: client.put([b"k" * 32], [b"v"]) == [akv_client.Status.OK], "a store")
-    engine.wait_line("takes over", after=START)
+    engine.wait_line("takes over", after=mark)
     assert not user.automatic_servers()
     assert list(user.home.rglob("akv.card")) == [drive / "akv.card"]
 
@@ -158,8 +159,9 @@ def test_eight_engines_share_one_server_until_the_last_is_killed(user: User) -> 
         if engine is not last:
             engine.kill()
     [card] = [process for process in server.children() if process.name() == "akv-softcard"]
+    mark = mark_logs()
     card.kill()
-    last.wait_line("Process is down", after=START)
+    last.wait_line("Process is down", after=mark)
     assert user.automatic_servers() == [server]
 
     last.kill()
@@ -197,10 +199,11 @@ def test_engine_outlives_the_server_and_keeps_the_next_one_running(user: User, v
     with akv_client.connect(user.paths.gateway_socket, namespace="test", timeout=60) as client:
         blocks = store_blocks(client, 4)
         [server] = user.automatic_servers()
+        mark = mark_logs()
         os.kill(server.pid if victim == "server" else server.ppid(), signal.SIGKILL)
         wait_until(lambda: [process.pid for process in user.processes()] == [engine.pid], "the server to die")
         if victim == "server":
-            engine.wait_line("the cache has stopped", after=START)
+            engine.wait_line("the cache has stopped", after=mark)
 
         assert user.run("run", *ENGINE[:-1]).returncode == 0
         wait_until(lambda: count_hits(client, blocks) == len(blocks), "all blocks to hit")

@@ -20,7 +20,7 @@ from tests.support.akv_command import START_TIMEOUT, start_akv_as_nobody
 from tests.support.blocks import MIB, count_hits, region_buffers, store_blocks
 from tests.support.dataplane import TestCard
 from tests.support.local_reads import local_rig
-from tests.support.procs import START, python_module, wait_until
+from tests.support.procs import START, mark_logs, python_module, wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.programs("mkfs.ext4", "fsfreeze")]
 
@@ -130,8 +130,9 @@ def test_akv_supervisor_replaces_it(drive: FreezableDrive, short_path: Path) -> 
         with gateway.client(strict=False) as client:
             blocks = store_prompts(client)
             with drive.hung():
+                mark = mark_logs()
                 kill_while_reading(old, client, blocks)
-                wait_until(lambda: len(gateway.running.events("Dataplane ready")) == 2, "a successor starts")
+                gateway.running.wait_event("Dataplane ready", after=mark)
                 gateway.apply([TestCard.of(card) for card in cards], wait_active=False)
                 wait_until(lambda: count_hits(client, blocks), "the other card serves", START_TIMEOUT)
                 assert is_unreapable(old)

@@ -17,7 +17,7 @@ import pytest
 from tests.hosts import namespace_skip_reason
 from tests.support.akv_command import START_TIMEOUT
 from tests.support.peers import Chat, PeerGroup, PeerServer, peer_group
-from tests.support.procs import START, wait_until
+from tests.support.procs import mark_logs, wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.unavailable(namespace_skip_reason())]
 
@@ -99,8 +99,9 @@ def survive(group: PeerGroup, fault: Fault) -> None:
 
 def survive_control_failure(group: PeerGroup) -> None:
     first, second, third = group.servers
+    mark = mark_logs()
     group.break_dns()
-    first.program.wait_line("peer-unresolved", START_TIMEOUT, after=START)
+    first.program.wait_line("peer-unresolved", START_TIMEOUT, after=mark)
     third.stop()
     third.start(*group.options)
     group.wait_connected()

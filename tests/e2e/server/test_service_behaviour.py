@@ -21,7 +21,15 @@ import pytest
 
 from tests.support.addresses import LoopbackNet
 from tests.support.akv_command import START_TIMEOUT, processes_using, run_akv, start_akv
-from tests.support.procs import GUARD, START, Program, python_environment, python_module, wait_until
+from tests.support.procs import (
+    GUARD,
+    START,
+    Program,
+    mark_logs,
+    python_environment,
+    python_module,
+    wait_until,
+)
 
 # Runs `akv`, and signals its process group at the first audit event that contains a text.
 SIGNAL_AT = """
@@ -165,14 +173,16 @@ def test_gateway_outlives_a_refused_reload(short_path: Path, loopback_net: Loopb
         dataplane = dataplane_of(server.pid)
         file.write_text(f"{settings}hugepages_size: {1 << 47}")
         assert run_akv(*options, "--validate-config") == 2
+        mark = mark_logs()
         server.send_signal(signal.SIGHUP)
-        assert "hugepages_size" in server.wait_line("Reload failed", after=START)
-        assert "hugepages_size" in server.wait_line("alarm=reload-failed", after=START)
+        assert "hugepages_size" in server.wait_line("Reload failed", after=mark)
+        assert "hugepages_size" in server.wait_line("alarm=reload-failed", after=mark)
 
         file.write_text(f"{settings}log_format: json")
         assert run_akv(*options, "--validate-config") == 0
+        mark = mark_logs()
         server.send_signal(signal.SIGHUP)
         server.wait_event(
-            "Configuration reloaded", after=START, where=lambda event: event["program"] == "akv-control"
+            "Configuration reloaded", after=mark, where=lambda event: event["program"] == "akv-control"
         )
         assert dataplane.is_running()

@@ -21,10 +21,11 @@ import pytest
 from controlplane.base.programs import find_program
 from tests.support.addresses import LoopbackNet
 from tests.support.akv_command import START_TIMEOUT, run_akv, start_akv
-from tests.support.procs import START, Program, wait_until
+from tests.support.procs import START, Mark, Program, mark_logs, wait_until
 from tests.support.softcard import Card
 
 POLL_SECONDS = 0.5
+JSON_LOG = {"AKV_CONFIG_LOG_FORMAT": "json"}
 
 
 @dataclass(frozen=True)
@@ -46,13 +47,10 @@ class Views:
             lambda: re.search(pattern, self.get("/metrics")[1]), pattern, START_TIMEOUT, every=POLL_SECONDS
         )
 
-    def wait_log(self, *words: object) -> None:
-        def is_logged() -> bool:
-            return any(
-                all(str(word) in line for word in words) for line in self.server.tail(1000).splitlines()
-            )
-
-        wait_until(is_logged, f"a log line with {words}", START_TIMEOUT, every=POLL_SECONDS)
+    def wait_log(self, name: str, *, after: Mark, **fields: object) -> None:
+        self.server.wait_event(
+            name, START_TIMEOUT, after=after, where=lambda event: fields.items() <= event.items()
+        )
 
     def akv(self, *command: str) -> tuple[object, str]:
         with redirect_stdout(io.StringIO()) as output:
@@ -69,7 +67,7 @@ def serving(directory: Path, *options: str) -> Iterator[Views]:
     drives = [directory / "first", directory / "second"]
     for drive in drives:
         drive.mkdir()
-    with start_akv("serve", "--dir", directory, "--capacity=16M", *options, *drives) as server:
+    with start_akv("serve", "--dir", directory, "--capacity=16M", *options, *drives, **JSON_LOG) as server:
         server.wait_line("Ready.", START_TIMEOUT, after=START)
         yield Views(directory, server)
 
@@ -83,9 +81,16 @@ def test_stalled_drive(short_path: Path) -> None:
             assert code == 0
             assert not re.search("election|slot|certificate|health_xdp", text)
 
+        mark = mark_logs()
         views.fault("file-write", "hang", "drive=1")
-        views.wait_log("Alarm", "card-sick", drive)
-        views.wait_log("Alarm started", "no-cards")
+
+        def log_names_the_drive() -> bool:
+            # The alarm may start with another reason, before the card has found the drive.
+            events = views.server.events(after=mark)
+            return any(event.get("alarm") == "card-sick" and str(drive) in str(event) for event in events)
+
+        wait_until(log_names_the_drive, "an alarm in the log to name the drive", START_TIMEOUT)
+        views.wait_log("Alarm started", after=mark, alarm="no-cards")
         views.wait_metric(f'akv_drive_state{{drive="{drive}".*state="failed"')
         views.wait_metric('akv_alarm{name="card-sick"')
         assert views.get("/readyz")[0] == HTTPStatus.SERVICE_UNAVAILABLE
@@ -95,8 +100,9 @@ def test_stalled_drive(short_path: Path) -> None:
         assert f"  failed: {drive}\n" in screen
         assert len(screen.splitlines()) < 24
 
+        mark = mark_logs()
         views.fault("clear")
-        views.wait_log("Alarm ended", "card-sick")
+        views.wait_log("Alarm ended", after=mark, alarm="card-sick")
         assert views.get("/readyz")[0] == HTTPStatus.OK
         # The alarm drive-slow may remain until the card's next speed test, a minute later.
         assert "card-sick" not in views.akv("status")[1]
@@ -105,8 +111,9 @@ def test_stalled_drive(short_path: Path) -> None:
 def test_dropped_drive(short_path: Path) -> None:
     drive = short_path / "second/akv.card"
     with serving(short_path, "--drive-wait=1") as views:
+        mark = mark_logs()
         views.fault("file-write", "error", "error=EIO", "drive=1")
-        views.wait_log("Alarm started", "drive-unused", drive)
+        views.wait_log("Alarm started", after=mark, alarm="drive-unused", subject=str(drive))
         views.wait_metric(f'akv_alarm{{name="drive-unused".*subject="{drive}"')
         views.wait_metric("akv_card_up.* 1.0")
         views.wait_metric(f'akv_drive_written_bytes_total{{drive="{short_path}/first/akv.card"')
@@ -132,13 +139,14 @@ def test_hung_process(short_path: Path, argument: str, alarm: str) -> None:
             for process in psutil.process_iter(["cmdline"])
             if process.pid in children and argument in (process.info["cmdline"] or ())
         ]
+        mark = mark_logs()
         hung.suspend()
-        views.wait_log("Alarm started", alarm)
+        views.wait_log("Alarm started", after=mark, alarm=alarm)
         views.wait_metric(f'akv_alarm{{name="{alarm}"')
         code, screen = views.akv("status")
         assert code == 1
         assert alarm in screen
-        views.wait_log("Alarm ended", alarm)
+        views.wait_log("Alarm ended", after=mark, alarm=alarm)
 
 
 def test_gateway_without_drives(short_path: Path, tmp_path: Path, loopback_net: LoopbackNet) -> None:
@@ -147,15 +155,16 @@ def test_gateway_without_drives(short_path: Path, tmp_path: Path, loopback_net: 
     with Card(tmp_path / "cards", address, port=4420) as card:
         device = {"serial": card.serial, "nqn": card.nqn, "traddr": address, "trsvcid": "4420"}
         config.write_text(json.dumps({"storage_devices": [device]}))
-        with start_akv("serve", "--dir", short_path, "--config", config) as server:
+        with start_akv("serve", "--dir", short_path, "--config", config, **JSON_LOG) as server:
             server.wait_line("Ready.", START_TIMEOUT, after=START)
             views = Views(short_path, server)
             views.wait_metric("xkv_gateway_storage_group_capacity_bytes{")
             code, screen = views.akv("status")
             assert code == 0
             assert f"Card {card.serial}: 0 B of 64 MiB used" in screen
+            mark = mark_logs()
             card.stop()
-            views.wait_log("Alarm started", "card-unreachable", card.serial)
+            views.wait_log("Alarm started", after=mark, alarm="card-unreachable", subject=card.serial)
             code, screen = views.akv("status")
             assert code == 1
             assert f"Card {card.serial}: NOT SERVING" in screen
@@ -166,10 +175,12 @@ def test_planned_restart_of_the_gateway_logs_no_critical_alarm(short_path: Path)
     config.write_text("thread_pool_size: 1")
     with serving(short_path, f"--config={config}") as views:
         config.write_text("thread_pool_size: many")
+        mark = mark_logs()
         views.server.send_signal(signal.SIGHUP)
-        views.wait_log("Alarm started", "reload-failed")
+        views.wait_log("Alarm started", after=mark, alarm="reload-failed")
         config.write_text("thread_pool_size: 2")
+        mark = mark_logs()
         views.server.send_signal(signal.SIGHUP)
-        views.wait_log("Dataplane ready", "workers=2")
-        views.wait_log("Alarm ended", "reload-failed")
-        assert "level=error" not in views.server.tail(1000)
+        views.wait_log("Dataplane ready", after=mark, workers=2)
+        views.wait_log("Alarm ended", after=mark, alarm="reload-failed")
+        assert not [event for event in views.server.events() if event["level"] == "error"]

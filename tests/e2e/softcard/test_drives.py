@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.addresses import LoopbackNet
-from tests.support.procs import START, Program, wait_until
+from tests.support.procs import Program, mark_logs, wait_until
 from tests.support.softcard import Card, card_cli, list_cards, softcard_program
 
 VALUE = random.Random(0).randbytes(200_000)
@@ -56,8 +56,9 @@ def test_card_drops_a_bad_drive_and_starts_empty_on_the_others(
         with card.host() as host:
             assert host.queue().store(b"key", VALUE).status == 0
         assert all(drive["bytes_written"] > len(VALUE) / 4 for drive in card.stats()["drives"])
+        mark = mark_logs()
         card.fault(*fault.split(), "drive=1")
-        assert card.wait_event("drive_dropped", after=START)["path"] == f"{tmp_path}/drive1"
+        assert card.wait_event("drive_dropped", after=mark)["path"] == f"{tmp_path}/drive1"
         assert card.wait_exit() == os.EX_TEMPFAIL
 
     with Card(tmp_path, loopback_net.host(1), capacity="8M", extra=options) as card, card.host() as host:

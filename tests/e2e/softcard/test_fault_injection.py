@@ -10,7 +10,7 @@ from tests.support import nvme_tcp as nvme
 from tests.support.addresses import LoopbackNet
 from tests.support.nvme_tcp import Host, Queue
 from tests.support.nvme_wire import Options, ProtocolError
-from tests.support.procs import START, wait_until
+from tests.support.procs import mark_logs, wait_until
 from tests.support.softcard import Card, card_cli
 
 VALUE = bytes(range(256)) * 40
@@ -129,6 +129,7 @@ class TestFaultKinds:
 
 class TestCommandLine:
     def test_faults_are_listed_and_cleared(self, card: Card) -> None:
+        mark = mark_logs()
         card.fault("retrieve", "delay", "ms=5", "count=3", "after=7")
         (fault,) = card.fault("list")["faults"]
         fault.pop("fault")
@@ -138,8 +139,8 @@ class TestCommandLine:
         }
         assert card.fault("clear") == {"cleared": 1}
         assert card.fault("list") == {"faults": []}
-        card.wait_event("fault_set", after=START)
-        card.wait_event("faults_cleared", after=START)
+        card.wait_event("fault_set", after=mark)
+        card.wait_event("faults_cleared", after=mark)
 
     @pytest.mark.parametrize(
         ("words", "message"),

@@ -18,7 +18,7 @@ from tests.support import nvme_tcp as nvme
 from tests.support.addresses import LoopbackNet
 from tests.support.nvme_tcp import Queue
 from tests.support.nvme_wire import CMD, Options
-from tests.support.procs import START, wait_until
+from tests.support.procs import START, mark_logs, wait_until
 from tests.support.softcard import Card, softcard_program
 
 MIB = 1 << 20
@@ -68,12 +68,13 @@ def test_default_limit_fits_1000_gateways_of_eight_workers(
 
 def test_connect_beyond_the_limit_is_answered_and_logged(tmp_path: Path, loopback_net: LoopbackNet) -> None:
     with Card(tmp_path, loopback_net.host(1), extra=("--max-connections", "2", *NO_TIMEOUTS)) as card:
+        mark = mark_logs()
         with card.host() as host, Queue(card.address) as surplus:
             queue = host.queue()
             assert surplus.connect(card.nqn, qid=2, cntlid=host.cntlid).code == CONTROLLER_BUSY
             assert {connect_status(card) for _ in range(2 * RESERVE)} == {CONTROLLER_BUSY}
             assert queue.exist(b"key") == nvme.KEY_ABSENT
-        logged = card.wait_event("connection_limit_reached", after=START)
+        logged = card.wait_event("connection_limit_reached", after=mark)
         assert logged["max_connections"] == 2
         assert "--max-connections" in logged["remedy"]
         card.wait_connections(0)

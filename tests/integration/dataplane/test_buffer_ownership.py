@@ -14,7 +14,7 @@ from akv_client._protocol import wire
 from tests.support.blocks import KIB, MISS, random_keys, region_buffers
 from tests.support.dataplane import Dataplane, TestCard
 from tests.support.gateway_proxy import GatewayProxy, patch_frame
-from tests.support.procs import START, Program, wait_until
+from tests.support.procs import START, Program, mark_logs, wait_until
 from tests.support.softcard import Card
 
 SECRET = bytes(range(32))
@@ -105,8 +105,9 @@ def test_queued_put_never_stores_what_the_next_owner_wrote(
         with Program(command) as writer, mmap.mmap(file.fileno(), 0) as memory:
             writer.wait_line("registered", after=START)
             with dataplane.suspended():
+                mark = mark_logs()
                 writer.send_signal(signal.SIGUSR1)
-                writer.wait_line("sent", after=START)
+                writer.wait_line("sent", after=mark)
                 if ending == "killed":
                     writer.kill()
                 memory[:] = b"b" * len(memory)

@@ -20,7 +20,7 @@ from controlplane.base.nvme import CardPath, new_card_key
 from tests.support.blocks import assert_round_trip
 from tests.support.dataplane import Dataplane, TestCard
 from tests.support.nvme_tcp import Queue
-from tests.support.procs import DEFAULT_TIMEOUT, START, Program, wait_until
+from tests.support.procs import DEFAULT_TIMEOUT, Program, mark_logs, wait_until
 from tests.support.softcard import Card
 
 AUTHENTICATION_REQUIRED = 0x191
@@ -108,11 +108,12 @@ def test_only_cards_with_matching_secrets_enter_service(
     files = {key: secrets[name] for key, name in settings.items()}
     with Dataplane(tmp_path, None, storage_backend=backend, thread_pool_size=2, **files) as dataplane:
         plan = [TestCard(s, paths=(path_of(card, skip_verify=s in exempt),)) for s, card in cards.items()]
+        mark = mark_logs()
         dataplane.apply(plan, wait_active=False)
         refused = cards.keys() - accepted
         wait_until(lambda: all(dataplane.card(s).fault == "auth-failed" for s in refused), "the refusals")
         setting_to_add = "AWC_INSECURE_SKIP_VERIFY" if settings else "dhchap_secret_file: /"
-        assert setting_to_add in dataplane.running.wait_line("auth-failed", after=START)
+        assert setting_to_add in dataplane.running.wait_line("auth-failed", after=mark)
         dataplane.wait_active(accepted)
         with dataplane.client() as client:
             for _ in range(20):

@@ -14,7 +14,7 @@ import psutil
 import pytest
 
 from tests.support.dataplane import Dataplane, TestCard
-from tests.support.procs import DEFAULT_TIMEOUT, START, wait_until
+from tests.support.procs import DEFAULT_TIMEOUT, mark_logs, wait_until
 from tests.support.softcard import Card, card_cli, new_secret_file
 
 NOBODY = 65534
@@ -73,9 +73,10 @@ async def test_another_card_with_the_secret_cannot_vouch_for_an_impostor(
 ) -> None:
     secret = new_secret_file(tmp_path)
     with Card(tmp_path, "127.0.0.1", serial="L0P1", extra=["--dhchap-secret-file", str(secret)]) as other:
+        mark = mark_logs()
         async with relay(lambda _: other, lambda data: data.replace(b":l0p0", b":l0p1")) as port:
             await asyncio.to_thread(wait_refusal, tmp_path, secret, port, backend)
-        other.wait_event("authentication_failed", after=START)
+        other.wait_event("authentication_failed", after=mark)
 
 
 async def test_an_io_queue_needs_a_proof_of_its_own(tmp_path: Path, backend: str) -> None:

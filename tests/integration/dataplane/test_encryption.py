@@ -16,7 +16,7 @@ from tests.support.blocks import count_hits, random_keys, region_buffers, store_
 from tests.support.dataplane import Dataplane, TestCard
 from tests.support.nvme_tcp import Queue
 from tests.support.nvme_wire import crc32c
-from tests.support.procs import START, Program
+from tests.support.procs import Program, mark_logs
 from tests.support.softcard import Card
 
 SECRET = bytes(range(32))
@@ -223,5 +223,6 @@ def test_a_request_for_encryption_is_never_silently_ignored(dataplane: Dataplane
     with Program(dataplane.command(), name="akv-dataplane") as misspelt:
         assert misspelt.wait_exit() == 2
         assert "'valut'" in misspelt.tail()
+    mark = mark_logs()
     os.kill(dataplane.running.pid, signal.SIGHUP)
-    assert "'valut'" in dataplane.running.wait_event("Reload failed", after=START)["problems"][0]
+    assert "'valut'" in dataplane.running.wait_event("Reload failed", after=mark)["problems"][0]

@@ -23,7 +23,7 @@ from akv_client.errors import RequestRefusedError
 from tests.support.blocks import assert_round_trip
 from tests.support.dataplane import Dataplane, TestCard
 from tests.support.lingering import give_away, lingering_socket
-from tests.support.procs import DEFAULT_TIMEOUT, START, wait_until
+from tests.support.procs import DEFAULT_TIMEOUT, mark_logs, wait_until
 
 SECRETS = {"hostile": bytes([1] * 32), "victim": bytes([2] * 32)}
 MAX_SESSIONS = 1024
@@ -203,10 +203,11 @@ def test_the_port_opens_only_if_it_is_configured(dataplane: Dataplane, tmp_path:
 def test_a_lingering_socket_in_the_backlog_does_not_delay_the_drain(tmp_path: Path) -> None:
     with Dataplane(tmp_path) as dataplane, Attacker(dataplane) as attacker:
         # Without a free descriptor the gateway leaves the connection in the backlog.
+        mark = mark_logs()
         resource.prlimit(dataplane.running.pid, resource.RLIMIT_NOFILE, (3, 3))
         with dataplane.suspended():
             give_away(attacker.connect(), b"x", [lingering_socket(attacker)])
-        dataplane.running.wait_event("accept_paused", after=START)
+        dataplane.running.wait_event("accept_paused", after=mark)
         os.kill(dataplane.running.pid, signal.SIGTERM)
-        assert dataplane.running.wait_event("Stopped", after=START)["clean"]
+        assert dataplane.running.wait_event("Stopped", after=mark)["clean"]
         dataplane.running.wait_exit()

@@ -22,7 +22,7 @@ from tests.support.blocks import (
     store_on_each_card,
 )
 from tests.support.dataplane import Dataplane, TestCard
-from tests.support.procs import START, wait_until
+from tests.support.procs import START, mark_logs, wait_until
 from tests.support.softcard import Card
 
 SERIALS = ("L0P0", "L0P1", "L1P0")
@@ -209,10 +209,11 @@ def test_attaching_a_hung_card_does_not_stop_io(
 def test_arenas_use_hugepages_up_to_the_limit(tmp_path: Path, cards: list[Card], backend: str) -> None:
     with Dataplane(tmp_path, storage_backend=backend, hugepages_size=16 * MIB) as dataplane:
         dataplane.apply([TestCard.of(cards[0])])
+        mark = mark_logs()
         with dataplane.client(arena_bytes=15 * MIB) as huge, dataplane.client() as ordinary:
             assert count_hits(ordinary, store_blocks(huge, 4, MIB)) == 4
             assert count_hits(huge, store_blocks(ordinary, 4, MIB)) == 4
             status = Path(f"/proc/{dataplane.running.pid}/status").read_text()
             assert int(status.partition("HugetlbPages:")[2].split()[0]) > 0
-            dataplane.running.wait_event("arena_without_hugepages", after=START)
+            dataplane.running.wait_event("arena_without_hugepages", after=mark)
         assert "akv-session" not in Path("/proc/self/maps").read_text()

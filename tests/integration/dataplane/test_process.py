@@ -11,14 +11,14 @@ from pathlib import Path
 
 import grpc
 import pytest
+from akv.v1 import dataplane_pb2, plan_pb2
 from akv_client import Status
 
-from akv.v1 import dataplane_pb2, plan_pb2
 from controlplane.gateway.dataplane import plan_to_message
 from dataplane._native import BACKENDS
 from dataplane.main import main
 from tests.support.dataplane import CLUSTER, RPC_SECONDS, Dataplane, TestCard, make_plan
-from tests.support.procs import START, Program, python_module
+from tests.support.procs import Program, mark_logs, python_module
 
 CARDS = [TestCard("M0"), TestCard("M1")]
 OTHER_CLUSTER = "11111111-2222-4333-8444-555555555555"
@@ -49,6 +49,7 @@ def test_plans_are_ordered_and_idempotent(tmp_path: Path) -> None:
     with Dataplane(tmp_path) as dataplane:
         served = dataplane.stub.GetPlan(dataplane_pb2.GetPlanRequest(), timeout=RPC_SECONDS)
         assert not served.HasField("plan")
+        mark = mark_logs()
         assert apply(dataplane, plan_message(5))
         assert not apply(dataplane, plan_message(5))
         code, text = apply_error(dataplane, plan_message(4))
@@ -60,8 +61,8 @@ def test_plans_are_ordered_and_idempotent(tmp_path: Path) -> None:
         served = dataplane.stub.GetPlan(dataplane_pb2.GetPlanRequest(), timeout=RPC_SECONDS)
         assert served.plan == plan_message(5)
         assert apply(dataplane, plan_message(1, OTHER_CLUSTER), allow=True)
-        dataplane.running.wait_event("Initializing NVMeTcpBackend with 2 storage devices", after=START)
-        added = dataplane.running.wait_event("Plan served", after=START)["added"]
+        dataplane.running.wait_event("Initializing NVMeTcpBackend with 2 storage devices", after=mark)
+        added = dataplane.running.wait_event("Plan served", after=mark)["added"]
         assert added == ["M0", "M1"]
 
 
