@@ -4,21 +4,32 @@ SHELL := /bin/bash
 MAKEFLAGS += --no-print-directory
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help test-engines demo-vllm setup setup-run docs test-e2e asan client-asan demo lint fmt native-tests test tsan tidy fuzz properties check bench performance lab soak lock proto-baseline clean
-.PHONY: dist dist-host test-dist images test-gpu-runner test-chart test-systemd test-k8s test-systems test-fallback test-nightly
-.PHONY: test-upgrade test-cuda image-archive check-tag publish-image publish-chart publish-client publish-server
+
+# `make check` runs these suites, and .github/workflows/scheduled.yml runs each of them as a job of its own.
+ENGINE_SUITES := test-emulated test-vllm test-releases test-gpu-runner test-sglang
+SUITES := test-server test-dataplane test-cluster test-simulation test-faults test-fleet test-deploy \
+  $(ENGINE_SUITES) test-cuda test-fallback test-upgrade asan client-asan tsan tidy fuzz properties
+
+.PHONY: $(SUITES) help setup setup-run demo demo-vllm lint docs fmt native-tests test test-gate check test-engines
+.PHONY: test-chart test-systems test-systemd test-k8s dist dist-host test-dist images image-archive check-tag
+.PHONY: publish-image publish-chart publish-client publish-server bench performance lab soak lock proto-baseline clean
 
 BIN := .venv/bin
 VERSION = $(shell sed -n 's/^version = "\(.*\)"/\1/p' pyproject.toml)
 JOBS := $(shell nproc)
 # More workers than cores, because most tests wait for other processes.
 TEST_WORKERS := $(shell echo $$(($$(nproc) + 2)))
-E2E_WORKERS := $(shell echo $$(($$(nproc) + 4)))
+# A process that waits too long for a core loses its etcd lease, so tests with leases get one worker per core.
+LEASE_WORKERS := $(JOBS)
+# Each worker starts real engines, which need gigabytes of memory.
+ENGINE_WORKERS := 2
+GATE_WORKERS := $(shell echo $$(($$(nproc) + 1)))
 SECONDS_EACH = $(or $(SECONDS),60)
-PYTEST := $(BIN)/python -m pytest -n $(TEST_WORKERS) --dist loadfile --no-loadscope-reorder --durations 12
+PYTEST := $(BIN)/python -m pytest --dist loadfile --no-loadscope-reorder --durations 12
 WITH_HELM := PATH="$$PATH:$(CURDIR)/build/k8s/bin"
 CHART_TESTS := tests/k8s/test_chart*.py
 ALLOW_RELEASE = $(if $(VLLM),AKV_UNTESTED_RELEASE=$$(<build/engines/vllm/release))
+ENGINE_PYTEST = $(ALLOW_RELEASE) $(PYTEST) -n $(ENGINE_WORKERS) --timeout 1800
 CPP_DIRS := dataplane/core softcard integration/core tests/native tests/fuzz tests/support/null_gpu
 CPP_FILES = $(shell find $(CPP_DIRS) -name '*.cpp' -o -name '*.hpp')
 PY_DIRS := akv controlplane clustercli integration dataplane bench tests tools
@@ -26,7 +37,7 @@ DOWNLOAD_MODEL := import sys, huggingface_hub as hub; \
   hub.snapshot_download(sys.argv[1], local_dir=sys.argv[2], allow_patterns=["*.json", "*.txt", "*.safetensors"])
 
 help: ## Show the targets
-	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / {printf "  make %-15s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / {printf "  make %-16s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 setup: ## Install a toolchain, development tools and the native build (AKV_SPDK=on requires kv-spdk)
 	@tools/setup
@@ -59,42 +70,102 @@ native-tests: setup ## C++ tests
 	@tools/native-tests release
 
 test: lint native-tests ## Lint, native, unit, simulation and integration tests
-	@$(PYTEST) -x tests/simulation tests/unit tests/integration
+	@$(PYTEST) -n $(TEST_WORKERS) -x tests/simulation tests/unit tests/integration
 
-test-e2e: ## CI's end-to-end tests: the chart, daemons, the failure table, emulated engines, one vLLM and one SGLang
+test-gate: ## The slow tests that CI runs: the three promises on each route that users take
 	@tools/setup e2e
-	@tools/setup-k8s helm
 	@tools/setup-engines --all
 	@$(BIN)/python -m tools.check_vllm
-	@$(WITH_HELM) $(PYTEST) -n $(E2E_WORKERS) -x --timeout 1800 -m 'not nightly and not gpu_runner' \
-	  tests/e2e tests/engines $(CHART_TESTS)
+	@$(PYTEST) -n $(GATE_WORKERS) --timeout 1800 -m gate tests/e2e tests/engines
+
+check: ## Run every suite, from test-server to properties, and print the result and time of each (SUITES="A B")
+	@tools/run-targets $(SUITES)
+
+test-server: ## One server, its drives and its peers, akv run, and the software card
+	@tools/setup e2e
+	@$(PYTEST) -n $(TEST_WORKERS) tests/e2e/server tests/e2e/softcard tests/e2e/cli
+
+test-dataplane: ## The gateway's dataplane, the client and the benchmarks
+	@tools/setup e2e
+	@$(PYTEST) -n $(TEST_WORKERS) tests/e2e/dataplane tests/e2e/client tests/e2e/bench
+
+test-cluster: ## The cluster service, the control process and clustercli
+	@tools/setup check
+	@$(PYTEST) -n $(LEASE_WORKERS) tests/e2e/controlplane tests/e2e/clustercli tests/e2e/monitoring tests/e2e/upgrade
+
+test-simulation: setup ## 2,000 simulated histories of the cluster service
+	@$(BIN)/python -m tests.simulation --histories 2000 --faults 4
+
+test-faults: ## Three hosts under traffic, with crashes, partitions and disasters
+	@tools/setup e2e
+	@$(PYTEST) -n $(LEASE_WORKERS) tests/e2e/faults tests/e2e/repo
+
+test-fleet: ## The node agents and the fleet's leader
+	@tools/setup check
+	@tools/setup-engines --all
+	@$(PYTEST) -n $(LEASE_WORKERS) --timeout 1800 tests/e2e/fleet tests/engines/fleet
+
+test-deploy: ## The packages, the installer and the Helm chart
+	@tools/setup check
+	@tools/setup-k8s helm
+	@$(WITH_HELM) $(PYTEST) -n $(LEASE_WORKERS) --timeout 1800 tests/e2e/deploy $(CHART_TESTS)
+
+test-emulated: setup ## The vLLM connector on the emulated GPU
+	@tools/setup-engines $(VLLM)
+	@$(BIN)/python -m tools.check_vllm
+	@$(ENGINE_PYTEST) tests/engines/emulated
+
+test-vllm: setup ## Real vLLM servers on CPU
+	@tools/setup-engines $(VLLM)
+	@$(ENGINE_PYTEST) tests/engines/vllm tests/engines/client tests/engines/gateway
+
+test-releases: setup ## Older releases and unusual builds of the engines, NIXL and Dynamo
+	@tools/setup-engines --all --releases $(VLLM)
+	@$(ENGINE_PYTEST) tests/engines/releases
+
+test-gpu-runner: setup ## vLLM's GPU model runner on CPU: MTP, sampling and data parallelism
+	@tools/setup-engines --triton $(VLLM)
+	@$(ENGINE_PYTEST) tests/engines/gpu_runner
+
+test-sglang: setup ## Real SGLang servers on CPU
+	@tools/setup-engines --all $(VLLM)
+	@$(ENGINE_PYTEST) tests/engines/sglang
+
+test-cuda: setup ## vLLM's CUDA build with production models at full size, on stand-ins for NVIDIA's libraries
+	@tools/setup-engines --cuda
+	@$(BIN)/python -m pytest -v --durations 5 --timeout 3600 tests/cuda
 
 test-fallback: setup ## The README's commands in a second clone, as an ordinary user on the fallback toolchain
-	@$(BIN)/python -m pytest -v -x tests/fallback
-
-test-nightly: ## The end-to-end and engine tests that do not fit into CI, and 2,000 simulated histories
-	@tools/setup check
-	@tools/setup-engines --all --releases
-	@$(PYTEST) --timeout 1800 -m 'nightly and not gpu_runner' tests/e2e tests/engines
-	@$(BIN)/python -m tests.simulation --histories 2000 --faults 4
+	@$(BIN)/python -m pytest -v tests/fallback
 
 test-upgrade: setup ## Build the last release, and test its clients, gateways, cards and hosts against the current code
 	@tools/build-last-release
 	@AKV_LAST_RELEASE=build/last-release $(BIN)/python -m pytest -v -k upgrade_and_ tests/integration/upgrade tests/e2e/upgrade
 
-# Two workers, because most of the time goes into starting engines, which uses one core.
-test-engines: setup ## The connectors against real vLLM and SGLang on CPU (VLLM=VERSION|latest tries another release)
-	@tools/setup-engines --all --releases $(VLLM)
-	@$(BIN)/python -m tools.check_vllm
-	@$(ALLOW_RELEASE) $(PYTEST) -n 2 --timeout 1800 tests/engines
+asan: setup ## C++ tests under AddressSanitizer and UndefinedBehaviorSanitizer
+	@tools/native-tests asan
 
-test-gpu-runner: setup ## vLLM's GPU model runner on CPU: MTP, sampling and data parallelism (VLLM=VERSION|latest)
-	@tools/setup-engines --triton $(VLLM)
-	@$(ALLOW_RELEASE) $(BIN)/python -m pytest -v --timeout 1800 -m gpu_runner tests/engines/vllm
+client-asan: setup ## The client's Python tests, with its extension under AddressSanitizer and UndefinedBehaviorSanitizer
+	@tools/client-asan
 
-test-cuda: setup ## vLLM's CUDA build with production models at full size, on stand-ins for NVIDIA's libraries
-	@tools/setup-engines --cuda
-	@$(BIN)/python -m pytest -v --durations 5 --timeout 3600 tests/cuda
+tsan: setup ## All C++ tests under ThreadSanitizer
+	@tools/native-tests tsan
+
+tidy: ## clang-tidy over the C++ sources
+	@tools/setup check
+	@AKV_SEPARATE=. cmake -S . -B build/tidy -G Ninja -Wno-dev --log-level=WARNING -DAKV_PYTHON=ON \
+	  -DPython_EXECUTABLE=$(CURDIR)/$(BIN)/python -DAKV_TESTS=ON >/dev/null
+	@run-clang-tidy-14 -quiet -p build/tidy -j $(JOBS) '$(CURDIR)/(dataplane/core|softcard|integration/core)/.*'
+
+fuzz: ## Fuzz the native code's inputs, each target for SECONDS (60)
+	@tools/setup check
+	@tools/fuzz $(SECONDS_EACH)
+
+properties: setup ## Property tests with fresh random examples
+	@$(BIN)/python -m pytest -q -n $(JOBS) --hypothesis-profile search tests/unit
+
+test-engines: ## The suites of the engines on CPU (VLLM=VERSION|latest tries another release, also in a single suite)
+	@tools/run-targets $(ENGINE_SUITES)
 
 test-chart: setup ## Lint the Helm chart and check what it renders
 	@tools/setup-k8s helm
@@ -154,30 +225,6 @@ publish-client: ## Upload the client's wheels for x86-64 and aarch64 from dist/
 
 publish-server: ## Upload the server's wheels, after publish-client
 	@tools/publish server
-
-asan: setup ## C++ tests under AddressSanitizer and UndefinedBehaviorSanitizer
-	@tools/native-tests asan
-
-client-asan: setup ## The client's Python tests, with its extension under AddressSanitizer and UndefinedBehaviorSanitizer
-	@tools/client-asan
-
-tsan: setup ## All C++ tests under ThreadSanitizer
-	@tools/native-tests tsan
-
-tidy: ## clang-tidy over the C++ sources
-	@tools/setup check
-	@AKV_SEPARATE=. cmake -S . -B build/tidy -G Ninja -Wno-dev --log-level=WARNING -DAKV_PYTHON=ON \
-	  -DPython_EXECUTABLE=$(CURDIR)/$(BIN)/python -DAKV_TESTS=ON >/dev/null
-	@run-clang-tidy-14 -quiet -p build/tidy -j $(JOBS) '$(CURDIR)/(dataplane/core|softcard|integration/core)/.*'
-
-fuzz: ## Fuzz the native code's inputs, each target for SECONDS (60)
-	@tools/setup check
-	@tools/fuzz $(SECONDS_EACH)
-
-properties: setup ## Property tests with fresh random examples
-	@$(BIN)/python -m pytest -q -n $(JOBS) --hypothesis-profile search tests/unit
-
-check: test-nightly test-fallback test-cuda test-upgrade asan client-asan tsan tidy fuzz properties ## The checks that CI omits: slow tests, the fallback toolchain, CUDA, the last release, sanitizers, clang-tidy and fuzzing
 
 bench: setup ## Run a benchmark (WHAT=NAME QUICK=1 REPEATS=5 OPTIONS=...); without WHAT, list the benchmarks
 	@$(BIN)/python -m bench $(or $(WHAT),--help) $(if $(QUICK),--quick) \

@@ -22,10 +22,10 @@ jobs:
       runner: ${{ matrix.runner }}
 
   # The pinned CPU builds of the engines need x86-64.
-  e2e:
+  gate:
     uses: ./.github/workflows/job.yml
     with:
-      command: .ci/run test-e2e
+      command: .ci/run test-gate
 
   dist:
     strategy:

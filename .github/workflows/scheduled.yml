@@ -11,17 +11,43 @@ permissions:
   contents: read
 
 jobs:
-  nightly:
+  suite:
     if: github.event_name == 'workflow_dispatch' || github.event.schedule == '17 1 * * *'
     strategy:
       fail-fast: false
       matrix:
-        command:
-          - make --keep-going check
-          - make test-systemd test-k8s
+        # The Makefile's SUITES, which tests/unit/repo/test_suites.py compares with this list.
+        suite:
+          - test-server
+          - test-dataplane
+          - test-cluster
+          - test-simulation
+          - test-faults
+          - test-fleet
+          - test-deploy
+          - test-emulated
+          - test-vllm
+          - test-releases
+          - test-gpu-runner
+          - test-sglang
+          - test-cuda
+          - test-fallback
+          - test-upgrade
+          - asan
+          - client-asan
+          - tsan
+          - tidy
+          - fuzz
+          - properties
     uses: ./.github/workflows/job.yml
     with:
-      command: ${{ matrix.command }}
+      command: make ${{ matrix.suite }}
+
+  kubernetes:
+    if: github.event_name == 'workflow_dispatch' || github.event.schedule == '17 1 * * *'
+    uses: ./.github/workflows/job.yml
+    with:
+      command: make test-k8s
       timeout-minutes: 240
 
   weekly:

@@ -1,4 +1,4 @@
-"""Random histories keep every invariant. `make check` and `make soak` run more and longer ones."""
+"""Random histories keep every invariant. `make test-simulation` and `make soak` run more and longer ones."""
 
 from __future__ import annotations
 

@@ -146,6 +146,7 @@ def test_distributions_python_precedes_an_earlier_one_on_the_path(clone: Clone) 
 @pytest.mark.parametrize("falls_back", [False, True])
 def test_ci_leaves_the_choices_to_setup_and_fails_on_the_fallback(clone: Clone, falls_back: bool) -> None:
     shutil.copytree(REPO_ROOT / ".ci", clone.root / ".ci")
+    shutil.copy(REPO_ROOT / "tools/run-targets", clone.root / "tools")
     clone.program("make", "env >>variables")
     if falls_back:
         (clone.root / "build/activate").symlink_to("toolchain/activate")
