@@ -7,7 +7,7 @@ import json
 import os
 import signal
 import stat
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -23,7 +23,7 @@ from controlplane.cluster.etcd.binary import find_etcd
 from tests.support.addresses import LoopbackNet
 from tests.support.cli import Outcome, run_cli
 from tests.support.etcd import EtcdMember
-from tests.support.procs import START, Program, python_environment, python_module, wait_until
+from tests.support.procs import START, Program, mark_logs, python_environment, python_module, wait_until
 
 CYCLE_SECONDS = 0.4
 START_SECONDS = 60.0
@@ -334,12 +334,12 @@ def wait_leader(hosts: list[ClusterHost], via: ClusterHost | None = None) -> Clu
     return wait_until(leader, "one of the hosts leads", 60.0, every=0.1)
 
 
-def wait_cycles(hosts: list[ClusterHost], count: int) -> list[str]:
+def wait_cycles(hosts: Sequence[ClusterHost], count: int) -> list[str]:
     """Wait for `count` more leader cycles, on whichever hosts lead, and return their summaries."""
-    seen = [(host.running, len(host.running.events("cycle"))) for host in hosts]
+    mark = mark_logs()
 
     def probe() -> list[str] | None:
-        summaries = [event["summary"] for program, start in seen for event in program.events("cycle")[start:]]
+        summaries = [event["summary"] for host in hosts for event in host.running.events("cycle", after=mark)]
         leading = [summary for summary in summaries if summary.startswith("leading")]
         return leading if len(leading) >= count else None
 

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from tests.support.agents import agent_process
 from tests.support.prerequisites import require_programs
-from tests.support.procs import DEFAULT_TIMEOUT, START, Program, wait_until
+from tests.support.procs import DEFAULT_TIMEOUT, START, Program, mark_logs, wait_until
 from tests.support.sysfs import infiniband
 
 # Device, port, device, port. A device with more than one cable is a switch.
@@ -40,8 +40,9 @@ class SimulatedFabric:
         """Run an ibsim command such as `Unlink "leaf"[1]`, and wait until it has taken effect."""
         marker = f"# {uuid.uuid4()}"  # ibsim echoes comments
         (self._folder / "script").write_text(f"{command}\n{marker}\n")
+        mark = mark_logs()
         (self._folder / "console").write_text("!script\n")
-        self._simulator.wait_line(marker, after=START)
+        self._simulator.wait_line(marker, after=mark)
 
     def run(self, host: str, *command: str) -> str:
         """Run a diagnostic tool on a simulated host, and return its output."""

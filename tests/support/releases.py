@@ -14,7 +14,7 @@ from typing import Any
 
 from akv.cli.local.process import Process
 from tests.support.paths import REPO_ROOT
-from tests.support.procs import DEFAULT_TIMEOUT, wait_until
+from tests.support.procs import DEFAULT_TIMEOUT
 
 _BIN = Path(sys.executable).parent
 
@@ -106,7 +106,3 @@ def adjacent_builds(directory: Path) -> tuple[Build, Build]:
     if last := os.environ.get("AKV_LAST_RELEASE"):
         return Build(REPO_ROOT / last), THIS
     return THIS, later_release(directory, 1)
-
-
-def wait_log(process: Process, text: str) -> None:
-    wait_until(lambda: text in process.read_log(), f"{process.name} to log {text!r}")

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.support.netns_cluster.fixture import ClusterFixture, three_host_cluster
+from tests.support.netns_cluster.host import StorageHost
 
 
 @pytest.fixture(scope="module")
@@ -26,3 +27,15 @@ def cluster(shared_cluster: ClusterFixture) -> ClusterFixture:
     """The module's cluster, healed from the previous test."""
     shared_cluster.heal()
     return shared_cluster
+
+
+@pytest.fixture
+def extra_host(cluster: ClusterFixture) -> Iterator[StorageHost]:
+    """A running host without cards that has not joined. It is removed from the cluster afterwards."""
+    host = cluster.hosts.get("storage-4") or cluster.add_host("storage-4")
+    yield host
+    if host in cluster.members:
+        cluster.members.remove(host)
+        result = cluster.console.cli(cluster.members[0], "remove_node", "-n", host.name, "--forget-cards")
+        assert result.code == 0, result.err
+    host.remove_cards()

@@ -11,7 +11,7 @@ from tests.support.netns_cluster.checks import expect_no_impact, is_stale
 from tests.support.netns_cluster.fixture import CLUSTER, REQUIRES_NETNS, ClusterFixture
 from tests.support.netns_cluster.gateway import is_fresh
 from tests.support.netns_cluster.host import CardSpec, StorageHost
-from tests.support.procs import START
+from tests.support.procs import mark_logs
 from tests.support.runbook import follow_runbook
 
 SECURE = True
@@ -48,6 +48,7 @@ def test_recover_from_one_survivor(cluster: ClusterFixture, tmp_path: Path) -> N
     (survivor, *lost), cli = cluster.members, cluster.console.cli
     assert "still has a quorum" in cli(survivor, "recover", "--yes").err
     issue(cluster, survivor, "before-loss")
+    mark = mark_logs()
     with follow_runbook("Recover from a lost quorum", cluster.hosts, tmp_path) as runbook:
         with cluster.traffic(pause_seconds=PAUSE_SECONDS) as traffic, expect_no_impact(cluster, traffic):
             for host in lost:
@@ -63,7 +64,7 @@ def test_recover_from_one_survivor(cluster: ClusterFixture, tmp_path: Path) -> N
                 assert (refused.code, "clustercli recover" in refused.err) == (1, True), refused
 
             assert "nothing was changed" in runbook.step(typed="yes", code=1)
-            assert not survivor.logged("cluster restored")
+            assert not survivor.logged("cluster restored", after=mark)
             assert "Missing: storage-2, storage-3" in runbook.repeat(typed=CLUSTER)
             wait_gateways_follow(cluster)
             return_behind_partition(cluster, survivor, lost)
@@ -79,6 +80,7 @@ def test_recover_from_one_survivor(cluster: ClusterFixture, tmp_path: Path) -> N
 
 def return_behind_partition(cluster: ClusterFixture, survivor: StorageHost, lost: list[StorageHost]) -> None:
     """The old majority forms its quorum again and disables the survivor, which must have no effect."""
+    mark = mark_logs()
     for host in lost:
         cluster.network.cut(survivor.net, host.net)
     cluster.start_hosts(lost)
@@ -90,7 +92,10 @@ def return_behind_partition(cluster: ClusterFixture, survivor: StorageHost, lost
     issue(cluster, survivor, "after-recovery")
     wait_gateways_follow(cluster)
     cluster.network.heal()
-    cluster.wait(lambda: all(host.logged("etcd member fenced") for host in lost), "the old hosts are fenced")
+    cluster.wait(
+        lambda: all(host.logged("etcd member fenced", after=mark) for host in lost),
+        "the old hosts are fenced",
+    )
     cluster.wait_healthy()
     for host in cluster.members:
         assert {"before-loss", "after-recovery"} <= issued_names(cluster, host)
@@ -104,10 +109,11 @@ def test_restore_a_running_cluster_and_then_blank_hosts(cluster: ClusterFixture,
         cluster.traffic(pause_seconds=PAUSE_SECONDS) as traffic,
         expect_no_impact(cluster, traffic),
     ):
+        mark = mark_logs()
         runbook.step()
         assert backup.stat().st_mode & 0o777 == 0o600
         first.running.wait_event(
-            "audit", after=START, where=lambda event: event["call"].endswith("BackupCluster")
+            "audit", after=mark, where=lambda event: event["call"].endswith("BackupCluster")
         )
         issue(cluster, first, "after-backup")
         assert "etcdutl" in cli(second, "restore", "--yes", str(with_bad_hash(backup))).err

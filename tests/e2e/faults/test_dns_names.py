@@ -22,7 +22,7 @@ from tests.support.netns_cluster.fixture import (
     empty_cluster,
 )
 from tests.support.netns_cluster.host import CardSpec, StorageHost
-from tests.support.procs import START
+from tests.support.procs import START, mark_logs
 
 pytestmark = REQUIRES_NETNS
 
@@ -110,16 +110,18 @@ def test_new_addresses_change_no_member_and_lose_no_block(cluster: ClusterFixtur
 
     with cluster.traffic() as traffic:
         with expect_no_impact(cluster, traffic):
+            mark = mark_logs()
             publish_names(cluster, [])
             (gateway,) = cluster.gateways
             assert gateway.control is not None
-            gateway.control.wait_event("Member discovery failed", SETTLE_SECONDS, after=START)
+            gateway.control.wait_event("Member discovery failed", SETTLE_SECONDS, after=mark)
         publish_names(cluster, hosts)
         # Two hosts take over another's address, and for a while DNS still has the old ones.
+        mark = mark_logs()
         restart_at(cluster, [second.address, third.address, cluster.network.net.host(100)])
         cluster.wait_in_use(set())
         refusal = f"No match found for server name: {second.name}.{SERVICE}"
-        cluster.wait(lambda: refusal in first.running.tail(100), "a host refuses the wrong peer")
+        first.running.wait_line(refusal, after=mark)
         publish_names(cluster, hosts)
         cluster.wait_healthy()
         traffic.assert_all_hits()
@@ -127,4 +129,4 @@ def test_new_addresses_change_no_member_and_lose_no_block(cluster: ClusterFixtur
     cluster.wait_no_alarms()
     assert member_ids(cluster) == members
     logs.assert_none(CARD_OUT, PLAN_CHANGED)
-    assert not [event for host in hosts for event in host.logged("card removed")]
+    assert not cluster.logged("card removed", after=START)

@@ -1,27 +1,35 @@
-"""The failure table of the operator's manual, on three hosts with traffic through two gateways."""
+"""The failure table of the operator's manual, on three hosts with traffic through two gateways.
+
+The tests marked `gate` are the rows of that table. The others are further failures of the same cluster.
+"""
 
 from __future__ import annotations
 
 import json
-import time
 from typing import Any
+
+import pytest
 
 from tests.support.netns_cluster.checks import (
     CARD_IN,
     CARD_OUT,
+    PLAN_CHANGED,
     RECOVERED,
     STALE,
     LogCursor,
     active_in_status,
+    assert_expected_slots,
     expect_no_impact,
     is_stale,
     logged_at,
+    new_serial,
     wait_logged_state,
 )
 from tests.support.netns_cluster.console import cards_of
 from tests.support.netns_cluster.fixture import REQUIRES_NETNS, ClusterFixture
 from tests.support.netns_cluster.gateway import SICK_POLLS
 from tests.support.netns_cluster.host import CardSpec, StorageHost
+from tests.support.procs import Mark, mark_logs
 from tests.support.softcard import card_cli
 
 pytestmark = REQUIRES_NETNS
@@ -48,12 +56,14 @@ def wait_reason(cluster: ClusterFixture, health: int, text: str) -> dict[str, An
     return cluster.wait(probe, f"health {health} because of {text!r}")
 
 
-def marked_sick(cluster: ClusterFixture, since: float) -> set[str]:
-    """Return the serials that a leader marked sick after the Unix time `since`."""
-    events = [event for host in cluster.members for event in host.logged("health")]
-    return {event["serial"] for event in events if event["health_xdp"] == "sick" and logged_at(event) > since}
+def marked_sick(cluster: ClusterFixture, after: Mark) -> set[str]:
+    """Return the serials that a leader marked sick after the mark."""
+    return {
+        event["serial"] for event in cluster.logged("health", after=after) if event["health_xdp"] == "sick"
+    }
 
 
+@pytest.mark.gate
 def test_etcd_outage_has_no_impact(cluster: ClusterFixture) -> None:
     with cluster.traffic() as traffic, expect_no_impact(cluster, traffic):
         for host in cluster.members:
@@ -70,6 +80,7 @@ def test_etcd_outage_has_no_impact(cluster: ClusterFixture) -> None:
         wait_logged_state(cluster, RECOVERED)
 
 
+@pytest.mark.gate
 def test_lost_quorum_recovers_with_the_same_members(cluster: ClusterFixture) -> None:
     survivor, *victims = cluster.members
     before = member_ids(cluster, survivor)
@@ -87,6 +98,7 @@ def test_lost_quorum_recovers_with_the_same_members(cluster: ClusterFixture) -> 
     assert member_ids(cluster, survivor) == before
 
 
+@pytest.mark.gate
 def test_killed_etcd_member_is_restarted(cluster: ClusterFixture) -> None:
     host = cluster.hosts["storage-1"]
     before = member_ids(cluster, host)
@@ -97,6 +109,7 @@ def test_killed_etcd_member_is_restarted(cluster: ClusterFixture) -> None:
     assert member_ids(cluster, host) == before
 
 
+@pytest.mark.gate
 def test_etcd_member_that_lost_its_data_is_replaced(cluster: ClusterFixture) -> None:
     host, observer = cluster.hosts["storage-1"], cluster.hosts["storage-3"]
     before = member_ids(cluster, observer)
@@ -112,6 +125,7 @@ def test_etcd_member_that_lost_its_data_is_replaced(cluster: ClusterFixture) -> 
     cluster.wait_quorum(3, 1)
 
 
+@pytest.mark.gate
 def test_missing_metrics_take_no_card_out_of_service(cluster: ClusterFixture) -> None:
     with cluster.traffic() as traffic, expect_no_impact(cluster, traffic):
         for host in cluster.members:
@@ -124,10 +138,10 @@ def test_missing_metrics_take_no_card_out_of_service(cluster: ClusterFixture) ->
 
 
 def test_packet_loss_marks_a_card_sick_only_when_two_hosts_see_it(cluster: ClusterFixture) -> None:
-    (first, victim, second), started = cluster.monitored_hosts(), time.time()
+    (first, victim, second), started = cluster.monitored_hosts(), mark_logs()
 
     def loss_reported() -> bool:
-        events = [event for host in cluster.members for event in host.logged("packet loss unconfirmed")]
+        events = cluster.logged("packet loss unconfirmed", after=started)
         reasons = [event["reason"] for event in events if event["subject"] == VICTIM]
         return any(f"packet loss reported by {first.name} is unconfirmed" in reason for reason in reasons)
 
@@ -148,6 +162,7 @@ def test_packet_loss_marks_a_card_sick_only_when_two_hosts_see_it(cluster: Clust
         traffic.assert_all_hits()
 
 
+@pytest.mark.gate
 def test_sick_card_leaves_service_until_healthy(cluster: ClusterFixture) -> None:
     host, fingerprint = cluster.hosts["storage-2"], cluster.wait_same_plan()
     with cluster.traffic() as traffic:
@@ -174,9 +189,10 @@ def test_sick_card_leaves_service_until_healthy(cluster: ClusterFixture) -> None
         assert [event["event"] for event in logs.events(gateway, CARD_OUT, CARD_IN)] == [CARD_OUT, CARD_IN]
 
 
+@pytest.mark.gate
 def test_card_keeps_its_slot_under_a_new_device_name_and_port(cluster: ClusterFixture) -> None:
     host, fingerprint = cluster.hosts["storage-2"], cluster.wait_same_plan()
-    first, started = host.specs[VICTIM], time.time()
+    first, started = host.specs[VICTIM], mark_logs()
     try:
         with cluster.traffic() as traffic:
             with traffic.expect_card_lost(VICTIM):
@@ -195,6 +211,7 @@ def test_card_keeps_its_slot_under_a_new_device_name_and_port(cluster: ClusterFi
         host.specs[VICTIM] = first
 
 
+@pytest.mark.gate
 def test_absent_card_is_disconnected_but_keeps_its_slot(cluster: ClusterFixture) -> None:
     host, fingerprint = cluster.hosts["storage-2"], cluster.wait_same_plan()
     state = ("--state-dir", str(host.card_state), "--id", host.specs[VICTIM].device)
@@ -219,6 +236,7 @@ def test_absent_card_is_disconnected_but_keeps_its_slot(cluster: ClusterFixture)
         traffic.assert_all_hits()
 
 
+@pytest.mark.gate
 def test_host_power_loss_costs_only_its_own_dialogs(cluster: ClusterFixture) -> None:
     host, via = cluster.hosts["storage-2"], cluster.hosts["storage-1"]
     with cluster.traffic() as traffic:
@@ -230,6 +248,18 @@ def test_host_power_loss_costs_only_its_own_dialogs(cluster: ClusterFixture) -> 
         host.start_all()
         cluster.wait_in_use(cluster.serials)
         traffic.assert_all_hits()
+
+
+@pytest.mark.gate
+def test_host_joining_with_a_card_costs_no_hits(cluster: ClusterFixture, extra_host: StorageHost) -> None:
+    extra_host.start_card(CardSpec(new_serial(cluster.serials, displaces=False)))
+    logs = LogCursor(cluster)
+    with cluster.traffic() as traffic, traffic.expect_all_hits():
+        cluster.join(extra_host)
+        cluster.wait_in_use(cluster.serials)
+    assert_expected_slots(cluster)
+    logs.assert_none(PLAN_CHANGED, CARD_OUT)
+    cluster.wait_healthy()
 
 
 def test_hung_card_is_detected_by_timeouts_and_raises_an_alarm(cluster: ClusterFixture) -> None:
@@ -278,7 +308,7 @@ def wait_alarm(cluster: ClusterFixture, name: str, text: str) -> dict[str, str]:
 
 
 def test_gateways_name_a_slow_or_full_card_but_cannot_make_it_sick(cluster: ClusterFixture) -> None:
-    host, started = cluster.hosts["storage-2"], time.time()
+    host, started = cluster.hosts["storage-2"], mark_logs()
     with cluster.traffic():
         host.inject(VICTIM, "io delay ms=2500")
         assert wait_alarm(cluster, "card-slow", "")["severity"] == "warning"
@@ -292,7 +322,7 @@ def test_gateways_name_a_slow_or_full_card_but_cannot_make_it_sick(cluster: Clus
 
 
 def test_isolated_host_costs_only_its_own_card(cluster: ClusterFixture) -> None:
-    started = time.time()
+    started = mark_logs()
     with cluster.traffic() as traffic:
         with traffic.expect_card_lost(VICTIM):
             cluster.network.isolate(cluster.hosts["storage-2"].net)

@@ -18,7 +18,7 @@ from tests.support.netns_cluster.checks import (
 from tests.support.netns_cluster.fixture import CLUSTER, REQUIRES_NETNS, ClusterFixture
 from tests.support.netns_cluster.gateway import is_fresh
 from tests.support.netns_cluster.host import StorageHost, running
-from tests.support.procs import START
+from tests.support.procs import START, mark_logs
 
 pytestmark = REQUIRES_NETNS
 SECURE = True
@@ -50,13 +50,13 @@ def _new_leader(cluster: ClusterFixture, via: StorageHost, old: StorageHost) -> 
 def test_suspended_leader_is_replaced(cluster: ClusterFixture, with_etcd: bool) -> None:
     leader = cluster.leader()
     assert leader.service is not None
-    lost = len(leader.logged("leadership lost"))
     with cluster.traffic() as traffic, expect_no_impact(cluster, traffic):
         leader.suspend(leader.service.pid, *([leader.wait_etcd()] if with_etcd else []))
         wait_other_leader(cluster, leader)
         traffic.wait_pass()
+        mark = mark_logs()
         leader.resume()
-        cluster.wait(lambda: len(leader.logged("leadership lost")) > lost, "the old leader steps down")
+        leader.service.wait_event("leadership lost", after=mark)
         cluster.wait_healthy()
         assert with_etcd or cluster.leader() is not leader
 
@@ -111,11 +111,8 @@ def test_clock_jump_beyond_certificate_validity_has_no_impact(cluster: ClusterFi
     with cluster.traffic() as traffic, expect_no_impact(cluster, traffic):
         for victim in (leader, gateway):
             victim.clock.set(days * 86400.0)
-        cycles = sum(len(host.logged("cycle")) for host in cluster.members)
-        cluster.wait(
-            lambda: sum(len(host.logged("cycle")) for host in cluster.members) > cycles + 12,
-            "more leader cycles",
-        )
+        mark = mark_logs()
+        cluster.wait(lambda: len(cluster.logged("cycle", after=mark)) > 12, "more leader cycles")
         traffic.wait_pass()
         assert gateway.control is not None
         gateway.control.kill()  # Force a new TLS handshake.

@@ -6,6 +6,7 @@ import re
 from pathlib import Path
 
 from tests.support.netns_cluster.fixture import REQUIRES_NETNS, ClusterFixture, empty_cluster
+from tests.support.procs import Mark, mark_logs
 from tests.support.runbook import follow_runbook
 
 pytestmark = REQUIRES_NETNS
@@ -15,8 +16,8 @@ BLOCK_PEER_PORT = (
 )
 
 
-def promotion_is_held(cluster: ClusterFixture, learner: str) -> bool:
-    summaries = (event["summary"] for host in cluster.members for event in host.logged("cycle"))
+def promotion_is_held(cluster: ClusterFixture, learner: str, after: Mark) -> bool:
+    summaries = (event["summary"] for event in cluster.logged("cycle", after=after))
     return any(re.search(rf"{learner} cannot be promoted: storage-\d cannot reach", s) for s in summaries)
 
 
@@ -44,8 +45,9 @@ def test_no_promotion_until_the_peer_port_is_open(tmp_path: Path) -> None:
         cluster.wait_quorum(1, 0)
 
         runbook.step(peers)
+        mark = mark_logs()
         cluster.join(third)
-        cluster.wait(lambda: promotion_is_held(cluster, third.name), "the leader holds the promotion")
+        cluster.wait(lambda: promotion_is_held(cluster, third.name, mark), "the leader holds the promotion")
         cluster.wait_quorum(2, 0)
         runbook.repeat(peers, on=third.name)
         cluster.wait_quorum(3, 1)

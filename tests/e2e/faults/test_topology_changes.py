@@ -2,25 +2,22 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Iterator
 from functools import partial
 
-import pytest
-
-from controlplane.model.slots import match_slots
 from tests.support.netns_cluster.checks import (
     CARD_IN,
     CARD_OUT,
     PLAN_CHANGED,
     LogCursor,
+    assert_expected_slots,
     expect_no_impact,
-    logged_at,
+    new_serial,
+    slot_of,
 )
-from tests.support.netns_cluster.console import cards_of
 from tests.support.netns_cluster.fixture import REQUIRES_NETNS, ClusterFixture
 from tests.support.netns_cluster.gateway import Gateway
 from tests.support.netns_cluster.host import CardSpec, StorageHost
+from tests.support.procs import Mark, mark_logs
 
 pytestmark = REQUIRES_NETNS
 SECURE = True
@@ -30,52 +27,6 @@ HOST_SETTINGS = {"AWC_LEARNER_SECONDS": "5"}
 SLOTS = 8
 # etcd treats a learner with 90 % of the raft log as caught up, so it must miss more than 10 %.
 WRITES = 2000
-
-
-@pytest.fixture
-def extra_host(cluster: ClusterFixture) -> Iterator[StorageHost]:
-    """A running host without cards that has not joined. It is removed from the cluster afterwards."""
-    host = cluster.hosts.get("storage-4") or cluster.add_host("storage-4")
-    yield host
-    if host in cluster.members:
-        cluster.members.remove(host)
-        result = cluster.console.cli(cluster.members[0], "remove_node", "-n", host.name, "--forget-cards")
-        assert result.code == 0, result.err
-    host.remove_cards()
-
-
-def new_serial(serials: set[str], *, displaces: bool) -> str:
-    """Find a serial that does or does not take the slot of an existing card."""
-    before = match_slots(serials).items()
-    candidates = (f"L3P{number}" for number in range(1000))
-    return next(
-        serial for serial in candidates if (before <= match_slots([*serials, serial]).items()) != displaces
-    )
-
-
-def assert_expected_slots(cluster: ClusterFixture) -> None:
-    expected = match_slots(cluster.serials)
-    cluster.wait_same_plan()
-    assert {slot_of(cluster, serial): serial for serial in cluster.serials} == expected
-    for gateway in cluster.gateways:
-        assert {slot.slot: slot.card.serial for slot in gateway.plan().slots} == expected
-
-
-def slot_of(cluster: ClusterFixture, serial: str) -> int | None:
-    document = cluster.get_cluster()
-    card = cards_of(document).get(serial) if document else None
-    return int(card["slot"]) if card else None
-
-
-def test_host_joining_with_a_card_costs_no_hits(cluster: ClusterFixture, extra_host: StorageHost) -> None:
-    extra_host.start_card(CardSpec(new_serial(cluster.serials, displaces=False)))
-    logs = LogCursor(cluster)
-    with cluster.traffic() as traffic, traffic.expect_all_hits():
-        cluster.join(extra_host)
-        cluster.wait_in_use(cluster.serials)
-    assert_expected_slots(cluster)
-    logs.assert_none(PLAN_CHANGED, CARD_OUT)
-    cluster.wait_healthy()
 
 
 def test_slot_move_is_the_same_on_all_gateways_and_costs_no_hits(
@@ -112,10 +63,9 @@ def test_removed_host_keeps_its_slots_and_data(cluster: ClusterFixture) -> None:
     cluster.wait_healthy()
 
 
-def removal_reason(cluster: ClusterFixture, learner: str, since: float) -> str | None:
-    """Events before the Unix time `since` are ignored, because a learner that starts slowly times out too."""
-    events = [event for host in cluster.members for event in host.logged("learner timed out")]
-    return next((str(e["reason"]) for e in events if e["host"] == learner and logged_at(e) > since), None)
+def removal_reason(cluster: ClusterFixture, learner: str, after: Mark) -> str | None:
+    events = cluster.logged("learner timed out", after=after)
+    return next((str(e["reason"]) for e in events if e["host"] == learner), None)
 
 
 def member_id(cluster: ClusterFixture, name: str) -> str | None:
@@ -129,13 +79,13 @@ def test_lagging_learner_is_removed_and_rejoins(cluster: ClusterFixture, extra_h
     cluster.wait_healthy()
     before = cluster.wait(lambda: member_id(cluster, extra_host.name), "the learner")
     with cluster.traffic() as traffic, expect_no_impact(cluster, traffic):
-        cut_at = time.time()
+        mark = mark_logs()
         for other in cluster.members:
             if other is not extra_host:
                 cluster.network.cut_raft(extra_host.net, other.net)
         cluster.console.write_keys(cluster.members[0], WRITES)
         reason = cluster.wait(
-            lambda: removal_reason(cluster, extra_host.name, cut_at), "the leader removes the learner"
+            lambda: removal_reason(cluster, extra_host.name, mark), "the leader removes the learner"
         )
         assert "did not catch up within" in reason
         cluster.wait(lambda: not member_id(cluster, extra_host.name), "the learner is gone")

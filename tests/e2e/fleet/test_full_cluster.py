@@ -34,7 +34,7 @@ from tests.support.cluster_hosts import (
     join_all,
     wait_leader,
 )
-from tests.support.procs import START, Program, python_module, wait_until
+from tests.support.procs import START, Program, mark_logs, python_module, wait_until
 from tests.support.shards import ENGINE, kill_shards
 
 SECONDS = 60.0
@@ -210,9 +210,10 @@ def check_logs(fleet: FleetFixture, shard: dict[str, Any]) -> None:
     )
     with Program(python_module("clustercli", *command)) as follower:
         follower.wait_line("GET /environment", SECONDS, after=START)
+        mark = mark_logs()
         with contextlib.suppress(urllib.error.HTTPError):
             get(shard["address"], "/written-later")
-        follower.wait_line("GET /written-later", SECONDS, after=START)
+        follower.wait_line("GET /written-later", SECONDS, after=mark)
     refused = run_cli(
         "--host", fleet.live_host().cli_target, "fleet", "nodes", "logs", shard["node_id"], "nothing"
     )

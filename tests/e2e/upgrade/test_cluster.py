@@ -8,8 +8,9 @@ import pytest
 from akv.cli.local import LocalCluster
 from akv.cli.local.host import LocalHost
 from tests.support.cli import cli, query
+from tests.support.engine_log import LogMark
 from tests.support.procs import wait_until
-from tests.support.releases import THIS, Build, adjacent_builds, later_release, wait_log
+from tests.support.releases import THIS, Build, adjacent_builds, later_release
 
 
 @pytest.fixture(scope="module")
@@ -64,9 +65,9 @@ def test_rolling_upgrade_and_rollback(cluster: LocalCluster, tmp_path: Path) -> 
             assert old.use_client(gateway.socket, host.name) == {"hits": [host.name], "error": None}
         for process in (gateway.control, gateway.dataplane):
             process.stop()
-            gateway.control.log_file.write_text("")
+            log = LogMark(gateway.control)
             build.take_over(process)
-            wait_log(gateway.control, "Plan continued" if process is gateway.control else "Plan applied")
+            log.wait_line("Plan continued" if process is gateway.control else "Plan applied")
             cluster.wait_active()
         assert old.use_client(gateway.socket, "block") == {"hits": ["block"], "error": None}
         assert not refusals(cluster)
@@ -77,13 +78,17 @@ def test_rolling_upgrade_and_rollback(cluster: LocalCluster, tmp_path: Path) -> 
 def test_distant_host_is_refused_but_keeps_its_member_and_cards(
     cluster: LocalCluster, distant: Build
 ) -> None:
-    members, leader = member_ids(cluster), cluster.hosts[0].get_cluster().leader
+    members, leader = (
+        member_ids(cluster),
+        wait_until(lambda: cluster.hosts[0].get_cluster().leader, "a leader"),
+    )
     refused = next(host for host in cluster.hosts if host.name == leader)
+    logs = [LogMark(host.service) for host in cluster.hosts]
     replace_host(cluster, refused, distant)
     text = f"host {refused.name} is akv {distant.release} and host "
     wait_refusal(cluster, text)
-    for host in cluster.hosts:
-        wait_log(host.service, text)
+    for log in logs:
+        log.wait_line(text)
     assert refused.get_cluster().leader != refused.name
     assert member_ids(cluster) == members
     assert cluster.gateway.active_cards() == {card.serial for card in cluster.cards}
@@ -100,12 +105,14 @@ def test_running_gateway_keeps_its_cards_when_the_hosts_refuse_it(
     cluster: LocalCluster, distant: Build
 ) -> None:
     gateway = cluster.gateway
+    gateway_log = LogMark(gateway.control)
+    host_logs = [LogMark(host.service) for host in cluster.hosts]
     for host in cluster.hosts:
         distant.take_over(host.service)
     text = f"the gateway is akv {THIS.release} and host storage-"
     wait_refusal(cluster, text)
-    assert text in gateway.control.read_log()
-    assert any(text in host.service.read_log() for host in cluster.hosts)
+    gateway_log.wait_line(text)
+    wait_until(lambda: any(text in log.read() for log in host_logs), "a host to log the refusal")
     cluster.wait_until(
         lambda: gateway.metrics()["xkv_gateway_cluster_answered", ""] == 0, "the gateway to be stale"
     )
@@ -134,9 +141,10 @@ def test_alarms_name_a_distant_client_card_and_control_process(cluster: LocalClu
         cluster, f"card {card.serial}: the gateway is akv {THIS.series} and the card is akv {distant.series}"
     )
 
+    logs = [LogMark(gateway.control), LogMark(gateway.dataplane)]
     distant.take_over(gateway.control)
     text = f"akv-control is akv {distant.release} and akv-dataplane is akv {THIS.release}"
     wait_refusal(cluster, text)
-    for process in (gateway.control, gateway.dataplane):
-        wait_log(process, text)
+    for log in logs:
+        log.wait_line(text)
     assert gateway.active_cards() == {other.serial for other in cluster.cards[1:]}

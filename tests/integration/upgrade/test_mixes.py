@@ -12,9 +12,10 @@ from akv_client.compat.releases import TESTED_RELEASES
 
 from akv.cli.local import LocalCluster
 from tests.formats import card as card_format
+from tests.support.engine_log import LogMark
 from tests.support.nvme_tcp import Host
 from tests.support.procs import DEFAULT_TIMEOUT
-from tests.support.releases import THIS, Build, adjacent_builds, later_release, wait_log
+from tests.support.releases import THIS, Build, adjacent_builds, later_release
 from tests.support.stand_in_engine import install_stand_in
 
 _READING_ENGINE = """
@@ -91,14 +92,15 @@ def test_patch_release_of_the_client_adds_an_engine_release(cluster: LocalCluste
 
 def test_gateway_serves_earlier_clients_and_names_a_later_one(cluster: LocalCluster, distant: Build) -> None:
     gateway = cluster.gateway
+    log = LogMark(gateway.dataplane)
     for _ in range(2):
         refused = distant.use_client(gateway.socket, "block")
     assert refused["hits"] == []
     assert refused["error"].startswith("IncompatibleReleaseError")
     [reported] = gateway.status().refusals
-    wait_log(gateway.dataplane, "client_refused")
-    assert gateway.dataplane.read_log().count("client_refused") == 1
-    for text in (refused["error"], reported, gateway.dataplane.read_log()):
+    log.wait_line("client_refused")
+    assert log.read().count("client_refused") == 1
+    for text in (refused["error"], reported, log.read()):
         assert f"the client is akv {distant.series} " in text
         assert f"the gateway is akv {THIS.series} " in text
         assert f"upgrade the gateway, or use the client of akv {THIS.series}" in text
@@ -115,6 +117,7 @@ def test_gateway_and_card_two_releases_apart_refuse_each_other(
 ) -> None:
     gateway, [card] = cluster.gateway, cluster.cards
     THIS.use_client(gateway.socket, "before")
+    logs = [LogMark(card), LogMark(gateway.dataplane)]
     if older == "gateway":
         distant.take_over(card)
         expected = f"the gateway is akv {THIS.series} and the card is akv {distant.series}"
@@ -122,8 +125,8 @@ def test_gateway_and_card_two_releases_apart_refuse_each_other(
         replace_dataplane(cluster, distant)
         expected = f"the gateway is akv {distant.series} and the card is akv {THIS.series}"
     cluster.wait_until(lambda: gateway.status().cards[0].fault == "incompatible-version", "the fault")
-    wait_log(card, expected)
-    wait_log(gateway.dataplane, expected)
+    for log in logs:
+        log.wait_line(expected)
     assert f"upgrade the {older} " in gateway.status().cards[0].last_error
     assert THIS.use_client(gateway.socket, "during", "before")["hits"] == []
     with Host((card.address, card.port), card.nqn) as foreign:
@@ -138,8 +141,8 @@ def test_gateway_and_card_two_releases_apart_refuse_each_other(
 
 
 def test_programs_report_their_commit(cluster: LocalCluster) -> None:
-    for process in (cluster.gateway.dataplane, *cluster.cards):
-        wait_log(process, THIS.commit)
+    processes = (cluster.gateway.dataplane, *cluster.cards)
+    cluster.wait_until(lambda: all(THIS.commit in one.read_log() for one in processes), "the start-up lines")
     for command in (["akv-softcard"], ["akv-nvme"], ["akv"], ["python", "-m", "akv_client"]):
         program = THIS.root / ".venv/bin" / command[0]
         output = subprocess.check_output([program, *command[1:], "--version"], text=True, timeout=60)

@@ -7,11 +7,13 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
+from controlplane.model.slots import match_slots
+from tests.support.netns_cluster.console import cards_of
 from tests.support.netns_cluster.fixture import ClusterFixture
 from tests.support.netns_cluster.gateway import Gateway
 from tests.support.netns_cluster.host import StorageHost
 from tests.support.netns_cluster.traffic import ClusterTraffic
-from tests.support.procs import ARRIVED
+from tests.support.procs import ARRIVED, START, mark_logs
 
 CARD_OUT, CARD_IN = "Cluster card out of service", "Cluster card in service"
 STALE, RECOVERED = "Cluster stale", "Cluster answered again"
@@ -26,11 +28,10 @@ class LogCursor:
 
     def __init__(self, cluster: ClusterFixture) -> None:
         self._cluster = cluster
-        self._seen = {gateway.name: len(gateway.events()) for gateway in cluster.gateways}
+        self._mark = mark_logs()
 
     def events(self, gateway: Gateway, *names: str) -> list[dict[str, Any]]:
-        new = gateway.events()[self._seen[gateway.name] :]
-        return [event for event in new if event.get("event") in names]
+        return [event for event in gateway.events(after=self._mark) if event.get("event") in names]
 
     def wait_all(self, name: str, serial: str = "") -> list[dict[str, Any]]:
         """Wait until every gateway has logged the event, and return each gateway's first match."""
@@ -86,6 +87,29 @@ def active_in_status(gateway: Gateway) -> set[str]:
     return {label for (metric, label), value in gateway.metrics().items() if metric == name and value == 1.0}
 
 
+def new_serial(serials: set[str], *, displaces: bool) -> str:
+    """Find a serial that does or does not take the slot of an existing card."""
+    before = match_slots(serials).items()
+    candidates = (f"L3P{number}" for number in range(1000))
+    return next(
+        serial for serial in candidates if (before <= match_slots([*serials, serial]).items()) != displaces
+    )
+
+
+def assert_expected_slots(cluster: ClusterFixture) -> None:
+    expected = match_slots(cluster.serials)
+    cluster.wait_same_plan()
+    assert {slot_of(cluster, serial): serial for serial in cluster.serials} == expected
+    for gateway in cluster.gateways:
+        assert {slot.slot: slot.card.serial for slot in gateway.plan().slots} == expected
+
+
+def slot_of(cluster: ClusterFixture, serial: str) -> int | None:
+    document = cluster.get_cluster()
+    card = cards_of(document).get(serial) if document else None
+    return int(card["slot"]) if card else None
+
+
 def logged_at(event: dict[str, Any]) -> float:
     """Return the Unix time at which the test received a log line. The process's own clock may be skewed."""
     return float(event[ARRIVED])
@@ -99,10 +123,10 @@ def assert_single_leader(cluster: ClusterFixture, since: float = 0.0) -> None:
     """
     elected: list[tuple[float, str]] = []
     for host in cluster.members:
-        elected += [(logged_at(event), host.name) for event in host.logged("leadership won")]
+        elected += [(logged_at(event), host.name) for event in host.logged("leadership won", after=START)]
     elected.sort()
     for host in cluster.members:
-        for event in host.logged("health", "cycle"):
+        for event in host.logged("health", "cycle", after=START):
             now = logged_at(event)
             if now >= since and _acts_as_leader(event):
                 _assert_leader(host, elected, event, now)

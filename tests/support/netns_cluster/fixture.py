@@ -19,7 +19,7 @@ from tests.support.netns_cluster.gateway import DATAPLANE_READY, Gateway, is_fre
 from tests.support.netns_cluster.host import CardSpec, StorageHost, running, wait_for
 from tests.support.netns_cluster.monitored_host import MonitoredHost
 from tests.support.netns_cluster.traffic import ClusterTraffic, run_traffic
-from tests.support.procs import wait_until
+from tests.support.procs import Mark, wait_until
 
 CLUSTER = "kv-cache"
 SETTLE_SECONDS = 60.0
@@ -266,6 +266,10 @@ class ClusterFixture:
         self.wait_in_use(self.serials)
         self.wait(lambda: all(map(is_fresh, self.gateways)), "every gateway is fresh")
         self.wait_same_plan()
+
+    def logged(self, name: str, *, after: Mark) -> list[dict[str, Any]]:
+        """Return the log events with this name from the services of all members."""
+        return [event for host in self.members for event in host.logged(name, after=after)]
 
     def wait_no_alarms(self) -> None:
         self.wait(lambda: all(self.console.alarms(host) == set() for host in self.members), "no alarms")

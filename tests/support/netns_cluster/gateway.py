@@ -11,7 +11,7 @@ from akv.cli.local.gateway import GatewayMonitor
 from tests.hosts import NetHost
 from tests.support.clock import SkewedClock
 from tests.support.netns_cluster.host import running, wait_for
-from tests.support.procs import Program, python_environment, python_module
+from tests.support.procs import START, Mark, Program, python_environment, python_module
 
 SICK_POLLS = 3
 DATAPLANE_READY = "Dataplane ready"
@@ -25,7 +25,7 @@ class Gateway(GatewayMonitor):
         self.clock = SkewedClock(directory / "clock")
         self.control: Program | None = None
         self.dataplane: Program | None = None
-        self._earlier_events: list[dict[str, Any]] = []
+        self._controls: list[Program] = []
         defaults = {
             "cluster_sick_polls": SICK_POLLS,
             "bind_address": net.address,
@@ -39,8 +39,8 @@ class Gateway(GatewayMonitor):
         """Start whichever process is not running."""
         wait_for(DATAPLANE_READY, self.spawn_dataplane())
         if not running(self.control):
-            self._earlier_events = self.events()
             self.control = self._spawn("controlplane.apps.akv_control", "gateway")
+            self._controls.append(self.control)
 
     def spawn_dataplane(self) -> list[Program]:
         """Start the dataplane if necessary, without waiting, and return the started processes."""
@@ -55,9 +55,9 @@ class Gateway(GatewayMonitor):
             if program is not None:
                 program.kill()
 
-    def events(self) -> list[dict[str, Any]]:
+    def events(self, *, after: Mark = START) -> list[dict[str, Any]]:
         """Return the log events of the control process, across restarts."""
-        return self._earlier_events + (self.control.events() if self.control else [])
+        return [event for control in self._controls for event in control.events(after=after)]
 
     def fingerprint(self) -> str | None:
         """Return the plan fingerprint in the status file."""

@@ -18,7 +18,7 @@ from typing import Any, Self
 from tests.hosts import NetHost
 from tests.support.clock import SkewedClock
 from tests.support.cluster_hosts import START_SECONDS, ClusterHost
-from tests.support.procs import START, Program, suspend, wait_until
+from tests.support.procs import START, Mark, Program, suspend, wait_until
 from tests.support.softcard import card_cli, softcard_program
 
 CARD_PORT = 4420
@@ -50,7 +50,7 @@ class StorageHost(ClusterHost):
     _suspended: set[int] = field(default_factory=set)
     _slow: list[SlowProcess] = field(default_factory=list, repr=False)
     _faulty: set[str] = field(default_factory=set)
-    _earlier_events: list[dict[str, Any]] = field(default_factory=list, repr=False)
+    _services: list[Program] = field(default_factory=list, repr=False)
 
     @classmethod
     def of(
@@ -96,14 +96,14 @@ class StorageHost(ClusterHost):
         return started
 
     def spawn(self) -> Program:
-        if self.service is not None:
-            self._earlier_events += self.service.events()
-        return super().spawn()
+        service = super().spawn()
+        self._services.append(service)
+        return service
 
-    def logged(self, *names: str) -> list[dict[str, Any]]:
+    def logged(self, *names: str, after: Mark) -> list[dict[str, Any]]:
         """Return the service's log events with these names, across restarts."""
-        now = self.service.events() if self.service is not None else []
-        return [event for event in [*self._earlier_events, *now] if event.get("event") in names]
+        events = (event for service in self._services for event in service.events(after=after))
+        return [event for event in events if event.get("event") in names]
 
     def start_card(self, spec: CardSpec) -> Program:
         program = self.spawn_card(spec)
@@ -196,7 +196,7 @@ class StorageHost(ClusterHost):
         """Erase the cluster state and logs of a stopped host."""
         assert not running(self.service)
         self.service = None
-        self._earlier_events.clear()
+        self._services.clear()
         shutil.rmtree(self.data_dir, ignore_errors=True)
         shutil.rmtree(self.member_file.parent, ignore_errors=True)
 

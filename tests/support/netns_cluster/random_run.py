@@ -29,7 +29,7 @@ from tests.support.netns_cluster.gateway import Gateway, is_fresh
 from tests.support.netns_cluster.monitored_host import SCRAPE_SECONDS, WINDOW_SECONDS
 from tests.support.netns_cluster.reality import assert_cli_agrees
 from tests.support.netns_cluster.traffic import ClusterTraffic
-from tests.support.procs import wait_until
+from tests.support.procs import START, wait_until
 
 # Most faults are brief. Some outlast the leader lease and the I/O timeout.
 SHORT_SECONDS, LONG_SECONDS, LONG_SHARE = (0.3, 2.0), (5.5, 7.0), 0.2
@@ -83,7 +83,9 @@ class RandomRun:
             raise
 
     def _recent_events(self) -> str:
-        events = [(logged_at(e), h.name, e) for h in self.cluster.members for e in h.logged("health")]
+        events = [
+            (logged_at(e), h.name, e) for h in self.cluster.members for e in h.logged("health", after=START)
+        ]
         events += [(logged_at(e), g.name, e) for g in self.cluster.gateways for e in g.events()]
         last = sorted(events, key=lambda each: each[0])[-EVENTS_IN_FAILURE_NOTE:]
         return "\n".join(f"  {at:.1f} {name}: {json.dumps(event)}" for at, name, event in last)

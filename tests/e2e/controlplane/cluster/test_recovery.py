@@ -15,7 +15,7 @@ from tests.support.cluster_hosts import (
     get_members,
     join_all,
 )
-from tests.support.procs import START, wait_until
+from tests.support.procs import START, mark_logs, wait_until
 
 TIMEOUT = 120.0
 
@@ -48,12 +48,14 @@ def test_restarted_learner_recovers_and_the_only_voter_returns(
 def test_revoked_host_cannot_recover(tmp_path: Path, loopback_net: LoopbackNet) -> None:
     """It sees no quorum, and a recovery would replace the healthy cluster's data with its own."""
     with cluster_hosts(tmp_path, loopback_net, 2, secure=True) as (host, retired):
+        mark = mark_logs()
         join_all([host, retired])
-        retired.running.wait_event("card written", TIMEOUT, after=START)
+        retired.running.wait_event("card written", TIMEOUT, after=mark)
         retired.running.kill()
+        mark = mark_logs()
         cli_json(host, "remove_node", "-n", retired.name, "--revoke")
         cli_json(host, "pki", "revoke", "--name", retired.name)
-        host.running.wait_event("revoked names", TIMEOUT, after=START)
+        host.running.wait_event("revoked names", TIMEOUT, after=mark)
         retired.start()
         outcome = run_cli("--host", retired.cli_target, "recover", "--yes")
         assert outcome.returncode == 1
@@ -79,8 +81,9 @@ def test_unsuitable_restores_change_nothing(tmp_path: Path, loopback_net: Loopba
 
 def test_cloned_host_raises_an_alarm_and_writes_nothing(tmp_path: Path, loopback_net: LoopbackNet) -> None:
     with cluster_hosts(tmp_path, loopback_net, 3) as (first, original, clone):
+        mark = mark_logs()
         join_all([first, original])
-        original.running.wait_event("card written", TIMEOUT, after=START)
+        original.running.wait_event("card written", TIMEOUT, after=mark)
         clone.running.stop()
         shutil.copy(original.member_file, clone.member_file)
         clone.configure(AWC_HOST=original.name)

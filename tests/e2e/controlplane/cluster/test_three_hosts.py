@@ -29,9 +29,9 @@ from tests.support.cluster_hosts import (
     join_all,
     wait_cycles,
 )
-from tests.support.procs import DEFAULT_TIMEOUT, python_environment, python_module, wait_until
+from tests.support.procs import DEFAULT_TIMEOUT, mark_logs, python_environment, python_module, wait_until
 
-WARMUP = 3
+pytestmark = pytest.mark.gate
 
 
 @pytest.fixture(scope="module")
@@ -187,16 +187,16 @@ def test_health_follows_the_exporter_and_is_unknown_without_it(
 @pytest.mark.parametrize("script", ["sleep 60", "exit 3", "echo garbage", 'echo \'{"cards": [{"id": 7}]}\''])
 def test_broken_card_cli_removes_nothing_and_is_logged_once(hosts: list[ClusterHost], script: str) -> None:
     host = hosts[2]
-    before = len(host.running.events("card CLI failed"))
+    mark = mark_logs()
     host.set_cli(script)
-    wait_until(lambda: len(host.running.events("card CLI failed")) > before, "card CLI failed")
+    host.running.wait_event("card CLI failed", after=mark)
     revision = [r for r in snapshot(hosts[0]).cards if r.host == host.name]
     wait_cycles(hosts, 4)
     assert [r for r in snapshot(hosts[0]).cards if r.host == host.name] == revision
-    assert len(host.running.events("card CLI failed")) == before + 1
-    recoveries = len(host.running.events("card CLI recovered"))
+    assert len(host.running.events("card CLI failed", after=mark)) == 1
+    mark = mark_logs()
     host.set_cards(card(3))
-    wait_until(lambda: len(host.running.events("card CLI recovered")) > recoveries, "the card CLI recovers")
+    host.running.wait_event("card CLI recovered", after=mark)
 
 
 def test_unlisted_card_is_removed_and_returns_to_its_slot(

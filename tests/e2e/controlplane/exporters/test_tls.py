@@ -30,7 +30,7 @@ from controlplane.cluster.monitoring.scrape_config import (
 from tests.support.addresses import LoopbackNet
 from tests.support.cluster_hosts import EXPORTER_PORT, ClusterHost, card
 from tests.support.pki import TestAuthority
-from tests.support.procs import START, wait_until
+from tests.support.procs import mark_logs, wait_until
 from tests.support.prometheus import PORT, scrape_checked, start_prometheus
 
 SCRAPE_SECONDS = 0.5
@@ -84,8 +84,9 @@ def exporter(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Exporter]:
     host.pki_dir.parent.mkdir(parents=True)
     credentials.key.parent.rename(host.pki_dir)
     files = CredentialFiles.in_directory(host.pki_dir)
+    mark = mark_logs()
     write_exporter_credentials(authority.authority, files, host.exporter_tls_dir)
-    program.wait_event("ready", 30.0, after=START, where=lambda event: event["tls"])
+    program.wait_event("ready", 30.0, after=mark, where=lambda event: event["tls"])
     yield Exporter(host, authority, files)
     program.stop()
 
@@ -147,9 +148,9 @@ def test_renewed_certificate_is_loaded_and_truncated_one_ignored(exporter: Expor
     certificate = exporter.host.exporter_tls_dir / "cert.pem"
     certificate.write_bytes(certificate.read_bytes()[:100])
     assert exporter.read(exporter.credentials).status == {"L0P0": 1.0}
-    reloads = len(program.events("certificate reloaded"))
+    mark = mark_logs()
     exporter.renew()
-    wait_until(lambda: len(program.events("certificate reloaded")) > reloads, "certificate reload", 30.0)
+    program.wait_event("certificate reloaded", after=mark)
     assert exporter.read(exporter.credentials).status == {"L0P0": 1.0}
 
 

@@ -21,8 +21,9 @@ from akv.cli.local.process import suspend
 from tests.support.addresses import LoopbackNet
 from tests.support.blocks import assert_round_trip, count_hits, store_blocks
 from tests.support.dataplane import Dataplane, TestCard
+from tests.support.engine_log import LogMark
 from tests.support.kubelet import mount_secret, probe
-from tests.support.procs import START, wait_until
+from tests.support.procs import mark_logs, wait_until
 from tests.support.softcard import Card
 
 PTRACE_DETACH, PTRACE_SEIZE, PTRACE_INTERRUPT, WAIT_ALL = 17, 0x4206, 0x4207, 0x40000000
@@ -72,17 +73,16 @@ def test_sighup_applies_what_it_can_and_survives_an_invalid_file(cluster: LocalC
         for name in processes:
             wait_metric(cluster, "config_last_reload_successful", successful, name)
 
+    logs = [LogMark(process) for process in processes.values()]
     with gateway.connect(timeout=60) as client:
         reload(0, log_level="loud")
         reload(1, log_format="keyvalue", num_dbs=7)
         assert_round_trip(client)
         assert client.counters["sessions"] == 1
     assert gateway.plan().num_dbs == 128
-    for process in processes.values():
-        assert "log_level: 'loud' is not allowed" in process.read_log()
-        # The file watcher may reload just before the signal does.
-        line, *_ = [line for line in process.read_log().splitlines() if 'event="Restart required"' in line]
-        assert "num_dbs" in line
+    for log in logs:
+        log.wait_line("log_level: 'loud' is not allowed")
+        assert "num_dbs" in log.wait_line('event="Restart required"')
 
 
 def test_both_processes_restart_from_the_saved_plan_while_etcd_is_down(cluster: LocalCluster) -> None:
@@ -201,8 +201,9 @@ def test_replaced_secret_volume_ends_only_the_affected_sessions(tmp_path: Path) 
             dataplane.client("removed", secret=old, strict=False) as removed,
         ):
             blocks = [store_blocks(client, 1) for client in (kept, rotated, removed)]
+            mark = mark_logs()
             mount(kept=old, rotated=new, added=new)
-            dataplane.running.wait_event("Configuration reloaded", after=START)
+            dataplane.running.wait_event("Configuration reloaded", after=mark)
             assert list(map(count_hits, (kept, rotated, removed), blocks)) == [1, 0, 0]
             assert kept.counters["sessions"] == 1
         for name in ("rotated", "added"):

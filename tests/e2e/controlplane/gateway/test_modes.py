@@ -28,7 +28,7 @@ from tests.support.kubelet import mount_secret, probe
 from tests.support.paths import REPO_ROOT
 from tests.support.pki import TestAuthority
 from tests.support.pod import Pod
-from tests.support.procs import START, Program, python_environment, python_module, wait_until
+from tests.support.procs import START, Program, mark_logs, python_environment, python_module, wait_until
 from tests.support.softcard import Card, new_secret_file, softcard_program
 
 EXPIRY = "xkv_gateway_certificate_expiry_timestamp_seconds"
@@ -112,8 +112,9 @@ def test_start_clean_spares_a_card_that_is_added_later(short_path: Path) -> None
     ):
         with card.host() as host:
             assert host.queue().store(b"key", b"from another gateway").code == 0
+        mark = mark_logs()
         dataplane.apply([TestCard.of(card)], wait_active=False)
-        dataplane.running.wait_event("Card unused until the dataplane restarts", after=START)
+        dataplane.running.wait_event("Card unused until the dataplane restarts", after=mark)
         assert card.stats()["keys"] == 1
 
 
@@ -133,8 +134,9 @@ def test_one_card_starts_clean(short_path: Path) -> None:
             gateway.dataplane.wait_event("Card not erased yet", after=START)
             assert gateway.client.match_prefix(list(old)) == 0
             assert not gateway.monitor.active_cards()
+            mark = mark_logs()
             card.fault("clear")
-            assert gateway.dataplane.wait_event("Card erased", after=START)["keys"] == 501
+            assert gateway.dataplane.wait_event("Card erased", after=mark)["keys"] == 501
             assert card.stats()["keys"] == 0
 
             new = store_blocks(gateway.client, 1)

@@ -8,6 +8,9 @@ import pytest
 from akv_client import Status
 
 from akv.cli.local import LocalCluster
+from tests.support.engine_log import LogMark
+
+pytestmark = pytest.mark.gate
 
 
 @pytest.fixture(scope="module")
@@ -47,19 +50,17 @@ def test_suspended_dataplane_gets_a_new_plan_only_if_it_changed(
     cluster: LocalCluster, card_joins: bool
 ) -> None:
     gateway = cluster.gateway
-    plan, log_offset = gateway.plan(), len(gateway.control.read_log())
-
-    def wait_logged(message: str) -> None:
-        cluster.wait_until(lambda: message in gateway.control.read_log()[log_offset:], message)
-
+    plan = gateway.plan()
+    log = LogMark(gateway.control)
     gateway.dataplane.suspend()
     if card_joins:
         cluster.add_card()
-        wait_logged("Cluster card joined")
-    wait_logged("Dataplane unreachable")
+        log.wait_line("Cluster card joined")
+    log.wait_line("Dataplane unreachable")
     wait_metrics(cluster, dataplane_up=0, plan_in_sync=0)
     assert ("xkv_gateway_storage_groups_active", "") not in gateway.metrics()
+    log = LogMark(gateway.control)
     gateway.dataplane.resume()
-    wait_logged("Dataplane recovered")
+    log.wait_line("Dataplane recovered")
     wait_in_sync(cluster)
     assert (gateway.plan() != plan) == card_joins

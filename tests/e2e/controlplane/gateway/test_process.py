@@ -16,7 +16,7 @@ from tests.support.cluster_records import ClusterRecords
 from tests.support.etcd import EtcdCluster
 from tests.support.grpc_peers import ClusterHost, RecordingDataplane, serials
 from tests.support.pod import Pod
-from tests.support.procs import START, Program, python_module, wait_until
+from tests.support.procs import START, Program, mark_logs, python_module, wait_until
 
 # With this poll interval, only the watch can deliver a change during a test.
 NEVER_POLLS = 60_000
@@ -71,8 +71,9 @@ def test_card_set_produces_plan_and_status_file(
     assert samples["xkv_gateway_cluster_slots_moved"] == 0
     pod.wait_status("xkv_gateway_plan_in_sync", 1)
     assert stat.S_IMODE((pod.directory / "cluster_uuid").stat().st_mode) == 0o600
+    mark = mark_logs()
     assert program.stop() == 0
-    program.wait_event("Stopped", after=START)
+    program.wait_event("Stopped", after=mark)
 
 
 def test_watch_delivers_changes_between_polls(
@@ -83,9 +84,10 @@ def test_watch_delivers_changes_between_polls(
     dataplane.wait_plan(lambda plan: serials(plan, routable=False) == {"L0P1"}, "the sick card is out")
     records.health(records.cards["L0P1"], Health.HEALTHY)
     dataplane.wait_plan(lambda plan: serials(plan) == {"L0P0", "L0P1"}, "the healthy card is in")
+    mark = mark_logs()
     records.join("L1P0")
     dataplane.wait_plan(lambda plan: serials(plan) == {"L0P0", "L0P1", "L1P0"}, "the new card is in")
-    program.wait_event("Cluster card joined", after=START, where=lambda event: event["serial"] == "L1P0")
+    program.wait_event("Cluster card joined", after=mark, where=lambda event: event["serial"] == "L1P0")
     records.unlist(records.cards["L1P0"])
     moved = records.come_back(records.cards["L1P0"], "xdp9", 4999)
     plan = dataplane.wait_plan(
@@ -116,11 +118,11 @@ def test_restarted_dataplane_receives_the_plan(
 ) -> None:
     program = pod.start(cluster_poll_ms=NEVER_POLLS)
     plan = dataplane.wait_plan(lambda plan: len(plan.slots) == 2, "a plan")
-    program.wait_event(
-        "Plan applied", after=START
-    )  # Stopping earlier would fail the call, which is logged differently.
+    # Stopping earlier would fail the call, which is logged differently.
+    program.wait_event("Plan applied", after=START)
+    mark = mark_logs()
     dataplane.stop()
-    program.wait_event("Dataplane connection lost", after=START)
+    program.wait_event("Dataplane connection lost", after=mark)
     pod.wait_status("xkv_gateway_dataplane_up", 0)
     assert "xkv_gateway_storage_groups_active" not in pod.status()
     dataplane.start()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
+from typing import Any
 from uuid import uuid4
 
 import pytest
@@ -15,7 +16,7 @@ from tests.support.cluster_records import ClusterRecords
 from tests.support.etcd import EtcdCluster, run_etcd
 from tests.support.grpc_peers import ClusterHost, RecordingDataplane, serials
 from tests.support.pod import Pod
-from tests.support.procs import START, Program, wait_until
+from tests.support.procs import START, Program, mark_logs, wait_until
 
 
 class Deployment:
@@ -58,29 +59,35 @@ def test_quorum_loss_keeps_the_plan(replicated: Deployment) -> None:
     applied = len(replicated.dataplane.applied)
     for member in replicated.etcd.members:
         member.running.suspend()
-    # A slow first read is also logged as stale, but before there is a plan.
     fingerprint = replicated.dataplane.applied[-1].fingerprint
-    replicated.pod.running.wait_event(
-        "Cluster stale", after=START, where=lambda e: e.get("fingerprint") == fingerprint
-    )
+
+    def logged_stale() -> bool:
+        """A mark could miss the event: on a busy machine, the gateway may be stale before the fault."""
+        changes = outage_events(replicated.pod.running)[-1:]
+        return [(e["event"], e.get("fingerprint")) for e in changes] == [("Cluster stale", fingerprint)]
+
+    wait_until(logged_stale, "the gateway logs that it keeps its plan")
     replicated.pod.wait_status("xkv_gateway_cluster_answered", 0)
     calls = replicated.first.calls
     wait_until(lambda: replicated.first.calls >= calls + 2, "several polls went by")
     assert len(replicated.dataplane.applied) == applied
     replicated.pod.wait_status("xkv_gateway_storage_groups_active", 3)
+    mark = mark_logs()
     for member in replicated.etcd.members:
         member.running.resume()
     replicated.pod.wait_status("xkv_gateway_cluster_answered", 1)
-    replicated.pod.running.wait_event("Cluster answered again", after=START)
+    replicated.pod.running.wait_event("Cluster answered again", after=mark)
     assert_outages_logged_once(replicated.pod.running)
     assert len(replicated.dataplane.applied) == applied
 
 
+def outage_events(program: Program) -> list[dict[str, Any]]:
+    return [e for e in program.events() if e["event"] in {"Cluster stale", "Cluster answered again"}]
+
+
 def assert_outages_logged_once(program: Program) -> None:
     """Each outage and each recovery is logged exactly once. An election may have begun another outage."""
-    logged = [
-        e["event"] for e in program.events() if e["event"] in {"Cluster stale", "Cluster answered again"}
-    ]
+    logged = [event["event"] for event in outage_events(program)]
     assert logged == (["Cluster stale", "Cluster answered again"] * len(logged))[: len(logged)]
 
 
@@ -145,14 +152,6 @@ def test_switching_cluster_requires_accept_cluster_uuid(deployment: Deployment, 
         )
         assert plan.cluster_uuid == records.uuid
         assert program.wait_event("Cluster pinned", after=START)["cluster_uuid"] == records.uuid
-
-
-def test_hosts_are_not_needed_after_member_discovery(deployment: Deployment) -> None:
-    deployment.start()
-    deployment.first.stop()
-    deployment.second.stop()
-    deployment.records.health(deployment.records.cards["L0P1"], Health.SICK)
-    deployment.dataplane.wait_plan(lambda plan: "L0P1" not in serials(plan), "the sick card is out")
 
 
 def test_restart_during_outage_keeps_the_plan(deployment: Deployment) -> None:

@@ -19,7 +19,7 @@ import pytest
 
 from tests.support.addresses import LoopbackNet
 from tests.support.etcd import EtcdCluster, EtcdMember, run_etcd
-from tests.support.procs import START, wait_until
+from tests.support.procs import START, mark_logs, wait_until
 
 KEY = base64.b64encode(b"/key").decode()
 UNHEALTHY, NOT_IN_SYNC, NO_SPACE = "unhealthy cluster", "in sync with leader", "database space exceeded"
@@ -151,8 +151,9 @@ def test_dead_voter_of_three_must_be_removed_before_a_learner_is_added(
     other = learner | {"peerURLs": [f"http://{newcomer.host}:2381"]}
     first = call_despite(UNHEALTHY, leader, "cluster/member/add", **other)["member"]
     call(leader, "cluster/member/remove", ID=first["ID"])
+    mark = mark_logs()
     victim.running.kill()
-    leader.running.wait_line("peer became inactive", after=START)
+    leader.running.wait_line("peer became inactive", after=mark)
     with pytest.raises(Refused, match=UNHEALTHY):
         add_learner(leader, newcomer)
     call(leader, "cluster/member/remove", ID=victim_id)

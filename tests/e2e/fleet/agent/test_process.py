@@ -23,7 +23,7 @@ from tests.support.agents import key_paths, write_config
 from tests.support.etcd import EtcdCluster
 from tests.support.fleet import FleetHost
 from tests.support.pki import TestAuthority
-from tests.support.procs import START, Program, python_module
+from tests.support.procs import START, Program, mark_logs, python_module
 from tests.support.shards import ENGINE, kill_shards
 from tests.support.waiting import eventually
 
@@ -121,12 +121,13 @@ async def test_adopted_shard_is_restarted_after_liveness_failure(
         # The health check starts failing: the agent stops the engine and the leader restarts it.
         host, _, port = first.address.rpartition(":")
         _, writer = await asyncio.open_connection(host, int(port))
+        mark = mark_logs()
         writer.write(b"POST /fail-health HTTP/1.0\r\ncontent-length: 0\r\n\r\n")
         await writer.drain()
         failed = await fleet.shard(lambda shard: shard.failures == 1, "failed once")
         assert failed.exit_code == 128 + signal.SIGTERM
         event = await asyncio.to_thread(
-            agent.wait_event, "Shard is unresponsive; stopping it", SECONDS, after=START
+            agent.wait_event, "Shard is unresponsive; stopping it", SECONDS, after=mark
         )
         assert "unresponsive: 2 health probes failed in a row" in event["reason"]
         writer.close()

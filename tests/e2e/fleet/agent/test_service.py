@@ -81,7 +81,7 @@ async def test_heartbeats_carry_only_what_changed(agent_folder: Path, loopback_n
         async with agent(path) as running:
             stream = await leader.stream()
             await stream.wait("heartbeat", lambda heartbeat: heartbeat.load.cpu_count > 0)
-            await asyncio.sleep(0.5)
+            await eventually(lambda: len(stream.of_kind("heartbeat")) >= 5, "five heartbeats")
             assert all(not heartbeat.HasField("weights") for heartbeat in stream.of_kind("heartbeat"))
             (root / "new").write_bytes(b"y" * 4096)
             running._weights_changed()

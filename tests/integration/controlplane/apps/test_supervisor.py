@@ -13,7 +13,7 @@ from contextlib import contextmanager
 import psutil
 import pytest
 
-from tests.support.procs import GUARD, START, Program, python_environment, wait_until
+from tests.support.procs import GUARD, START, Program, mark_logs, python_environment, wait_until
 
 RESTARTING = "Process exited; restarting it"
 HUNG = "Process is hung; killing it"
@@ -102,8 +102,9 @@ def test_sigterm_ends_the_back_off() -> None:
 def test_signals_are_forwarded_and_the_exit_code_is_the_childs() -> None:
     with supervise(SERVER) as supervisor:
         serving_child(supervisor)
+        mark = mark_logs()
         supervisor.send_signal(signal.SIGHUP)
-        supervisor.wait_line("reloaded", after=START)
+        supervisor.wait_line("reloaded", after=mark)
         supervisor.send_signal(signal.SIGTERM)
         assert supervisor.wait_exit() == 7
         assert not supervisor.events(RESTARTING)

@@ -26,8 +26,9 @@ from tests.support.cluster_hosts import (
     get_cards,
     get_cluster,
     get_events,
+    wait_cycles,
 )
-from tests.support.procs import START, Program, python_environment, python_module, wait_until
+from tests.support.procs import START, Program, mark_logs, python_environment, python_module, wait_until
 from tests.support.softcard import Card
 
 TIMEOUT = 30.0
@@ -116,8 +117,7 @@ def test_wrong_serial_is_reported_once_with_the_remedy_and_never_registered(
         assert cards_of(get_cluster(host)) == {}
         (problem,) = wait_until(lambda: get_cluster(host)["card_problems"], "the problem is shown")
         assert problem.startswith("host-1 xdp0 (HW-4711): mismatch")
-        cycles = len(host.running.events("cycle"))
-        wait_until(lambda: len(host.running.events("cycle")) >= cycles + 6, "six more cycles", TIMEOUT)
+        wait_cycles([host], 6)
         # A slow check is first reported as being in progress.
         states = [event["state"] for event in host.running.events("card check")]
         assert states in (["mismatch"], ["unchecked", "mismatch"])
@@ -248,6 +248,7 @@ def test_plan_events_and_watch(host: ClusterHost, loopback_net: LoopbackNet, car
             name="follower",
         )
         try:
+            mark = mark_logs()
             host.set_cards(listed(softcard))
             wait_joined(host, "L0P0")
             plan = cli_json(host, "plan")
@@ -255,7 +256,7 @@ def test_plan_events_and_watch(host: ClusterHost, loopback_net: LoopbackNet, car
             (slot,) = plan["slots"]
             assert (slot["xdp_serial"], slot["host"], slot["routable"]) == ("L0P0", "host-1", True)
             assert cli_json(host, "plan", "--num-dbs", "64")["fingerprint"] != plan["fingerprint"]
-            follower.wait_line("joined as xdp0 of host-1", after=START)
+            follower.wait_line("joined as xdp0 of host-1", after=mark)
         finally:
             follower.stop()
         numbers = [event["number"] for event in events(host)]

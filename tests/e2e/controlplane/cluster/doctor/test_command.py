@@ -13,8 +13,17 @@ from typing import Any
 from controlplane.cluster.doctor.docker_check import check_docker
 from tests.support.addresses import LoopbackNet
 from tests.support.cli import run_cli
-from tests.support.cluster_hosts import ClusterHost, card, cli_json, cluster_hosts, get_alarms, join_all
-from tests.support.procs import START, suspend, wait_until
+from tests.support.cluster_hosts import (
+    ClusterHost,
+    card,
+    cards_of,
+    cli_json,
+    cluster_hosts,
+    get_alarms,
+    get_cluster,
+    join_all,
+)
+from tests.support.procs import suspend, wait_until
 from tests.support.softcard import Card
 
 
@@ -87,7 +96,7 @@ def test_checks_before_joining(tmp_path: Path, loopback_net: LoopbackNet) -> Non
 def test_member_checks_and_duplicate_card_detection(tmp_path: Path, loopback_net: LoopbackNet) -> None:
     with cluster_hosts(tmp_path, loopback_net, 2) as (first, second):
         cli_json(first, "create_cluster", "--name", "kv-cache")
-        first.running.wait_event("card written", after=START)
+        wait_until(lambda: cards_of(get_cluster(first)), "its card is registered", every=0.1)
         code, checks = report(first)
         assert checks["etcd-ports"]["result"] == "skipped"
         assert checks["exporter"]["result"] == "warning"

@@ -25,7 +25,7 @@ from tests.support.cluster_hosts import (
     join_all,
     wait_voters,
 )
-from tests.support.procs import START, wait_until
+from tests.support.procs import START, mark_logs, wait_until
 from tests.support.runbook import follow_runbook
 
 QUOTA = 2 << 20
@@ -40,9 +40,10 @@ def test_service_recovers_and_records_an_event(tmp_path: Path, loopback_net: Loo
     quota = {"AWC_ETCD_QUOTA_BYTES": str(QUOTA)}
     with cluster_hosts(tmp_path, loopback_net, 1, secure=True, **quota) as (host,):
         cli_json(host, "create_cluster", "--name", "kv-cache")
+        mark = mark_logs()
         asyncio.run(fill(host))
-        host.running.wait_event("etcd is out of space", after=START)
-        host.running.wait_event("etcd alarm disarmed", after=START)
+        host.running.wait_event("etcd is out of space", after=mark)
+        host.running.wait_event("etcd alarm disarmed", after=mark)
         logged = wait_until(
             lambda: [e for e in cli_json(host, "events")["events"] if "out of space" in e["text"]],
             "the event",
@@ -99,9 +100,13 @@ def test_every_view_shows_a_lasting_alarm(tmp_path: Path, loopback_net: Loopback
         cli_json(host, "create_cluster", "--name", "kv-cache")
         wait_until(lambda: "0 healthy" in cli("get_cluster").stdout, "a healthy card", 60, every=0.3)
 
+        mark = mark_logs()
+
         def is_full() -> bool:
             asyncio.run(fill(host, distinct_keys=True))
-            return any("live data" in e["reason"] for e in host.running.events("etcd alarm not cleared"))
+            return any(
+                "live data" in e["reason"] for e in host.running.events("etcd alarm not cleared", after=mark)
+            )
 
         wait_until(is_full, "live data fills the quota", 120, every=0.5)
         host.set_cards(card(1, "stopped"))

@@ -13,11 +13,12 @@ from typing import Any
 
 import pytest
 
+from tests.support.cluster_hosts import wait_cycles
 from tests.support.netns_cluster.console import cards_of
 from tests.support.netns_cluster.fixture import FAST, REQUIRES_NETNS, ClusterFixture, empty_cluster
 from tests.support.netns_cluster.host import CardSpec
 from tests.support.netns_cluster.monitored_host import MonitoredHost
-from tests.support.procs import Program
+from tests.support.procs import Mark, mark_logs
 
 pytestmark = REQUIRES_NETNS
 HEALTHY, SICK, UNKNOWN = 0, 1, 2
@@ -34,7 +35,7 @@ class MonitoredCluster:
         self.second = self._add("storage-2", CardSpec("L1P0"))
         self.witness = self._add("witness-1")
         cluster.start_hosts(self.hosts)
-        self._seen: dict[Program, int] = {}
+        self._healed = mark_logs()
 
     @property
     def hosts(self) -> list[MonitoredHost]:
@@ -57,7 +58,7 @@ class MonitoredCluster:
             host.start_prometheus()
         self.cluster.wait_health(ALL_HEALTHY)
         self.cluster.wait_in_use({VICTIM, OTHER})
-        self._seen = {host.running: len(host.running.events()) for host in self.hosts}
+        self._healed = mark_logs()
 
     def leader(self) -> MonitoredHost:
         found = self.cluster.leader()
@@ -71,8 +72,7 @@ class MonitoredCluster:
 
     def events(self, event: str) -> list[dict[str, Any]]:
         """Return the log events with this name from all hosts since the test began."""
-        logs = [host.running.events()[self._seen.get(host.running, 0) :] for host in self.hosts]
-        return [found for log in logs for found in log if found.get("event") == event]
+        return self.cluster.logged(event, after=self._healed)
 
     def marked_sick(self) -> set[str]:
         """Return the serials marked sick since the test began.
@@ -81,15 +81,17 @@ class MonitoredCluster:
         """
         return {event["serial"] for event in self.events("health") if event["health_xdp"] == "sick"}
 
-    def wait_event(self, event: str, predicate: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
+    def wait_event(
+        self, event: str, predicate: Callable[[dict[str, Any]], bool], *, after: Mark
+    ) -> dict[str, Any]:
         """Wait until any host logs a matching event."""
-        return self.cluster.wait(lambda: next(filter(predicate, self.events(event)), None), f"event {event}")
+        return self.cluster.wait(
+            lambda: next(filter(predicate, self.cluster.logged(event, after=after)), None), f"event {event}"
+        )
 
     def wait_cycles(self, count: int) -> None:
         """Wait for the leader to run `count` more cycles."""
-        leader = self.leader().running
-        before = len(leader.events("cycle"))
-        self.cluster.wait(lambda: len(leader.events("cycle")) >= before + count, f"{count} cycles")
+        wait_cycles(self.hosts, count)
 
     def _add(self, name: str, *specs: CardSpec) -> MonitoredHost:
         net = self.cluster.network.add(name)
@@ -131,7 +133,9 @@ def test_every_host_watches_all_hosts_and_pings_the_others(monitored: MonitoredC
         pings = read_json(host.monitoring_dir / "ping-targets.json")
         assert pings["source"] == host.name
         assert {target["host"] for target in pings["targets"]} == {*names} - {host.name}
-    cycle = monitored.wait_event("cycle", lambda e: "2 cards: 2 healthy, none changed" in e["summary"])
+    cycle = monitored.wait_event(
+        "cycle", lambda e: "2 cards: 2 healthy, none changed" in e["summary"], after=mark_logs()
+    )
     assert cycle["summary"].startswith("leading")
 
 
@@ -164,14 +168,16 @@ def test_suspended_exporter_makes_only_its_card_unknown(monitored: MonitoredClus
 
 def test_unreachable_witness_is_logged_once_and_changes_no_card(monitored: MonitoredCluster) -> None:
     assert monitored.witness.exporter is not None
+    mark = mark_logs()
     monitored.witness.exporter.kill()
-    logged = monitored.wait_event("witness unreachable", lambda e: e["subject"] == "witness-1")
+    logged = monitored.wait_event("witness unreachable", lambda e: e["subject"] == "witness-1", after=mark)
     assert "Prometheus cannot scrape" in logged["reason"]
     monitored.wait_cycles(3)
     assert len(monitored.events("witness unreachable")) == 1
     assert monitored.marked_sick() == set()
+    mark = mark_logs()
     monitored.witness.start_all()
-    monitored.wait_event("witness unreachable: resolved", lambda e: e["subject"] == "witness-1")
+    monitored.wait_event("witness unreachable: resolved", lambda e: e["subject"] == "witness-1", after=mark)
 
 
 def test_rolling_monitoring_restart_makes_no_card_sick(monitored: MonitoredCluster) -> None:

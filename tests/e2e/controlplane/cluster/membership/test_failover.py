@@ -27,7 +27,7 @@ from tests.support.cluster_hosts import (
     wait_leader,
     wait_voters,
 )
-from tests.support.procs import START, suspend, wait_until
+from tests.support.procs import START, mark_logs, suspend, wait_until
 
 CARDS = {"L0P1", "L0P2", "L0P3"}
 
@@ -201,8 +201,9 @@ def test_host_that_was_removed_while_it_was_down_stays_out_until_add_node(hosts:
     (gone.directory / "old").rename(gone.data_dir)
     gone.start()
     assert not gone.member_file.exists()
+    mark = mark_logs()
     cli_json(gone, "add_node", "-n", hosts[0].api)
-    gone.running.wait_event("etcd data archived", after=START)
+    gone.running.wait_event("etcd data archived", after=mark)
     settle(hosts)
     assert member_ids(hosts[0])[gone.name] != old_id
     document = wait_document(gone, lambda document: document["hosts"], "the hosts")

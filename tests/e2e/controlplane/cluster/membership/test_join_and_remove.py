@@ -18,11 +18,12 @@ from tests.support.cluster_hosts import (
     cluster_hosts,
     get_cluster,
     get_members,
+    wait_cycles,
     wait_leader,
     wait_quorum,
     wait_voters,
 )
-from tests.support.procs import START, Program, python_module, wait_until
+from tests.support.procs import Program, mark_logs, python_module, wait_until
 
 
 @pytest.fixture(scope="module")
@@ -74,8 +75,7 @@ def test_single_host_cluster_tolerates_no_failure(hosts: list[ClusterHost]) -> N
 def test_second_host_stays_a_learner(hosts: list[ClusterHost]) -> None:
     cli_json(hosts[1], "add_node", "-n", hosts[0].api)
     wait_until(lambda: has_cards(hosts[1], "L0P1", "L0P2"), "both cards")
-    cycles = len(hosts[0].running.events("cycle"))
-    wait_until(lambda: len(hosts[0].running.events("cycle")) > cycles + 4, "the leader runs more cycles")
+    wait_cycles(hosts, 5)
     assert roles(hosts[0]) == {"host-1": "voter", "host-2": "learner"}
     document = get_cluster(hosts[1])
     assert document["etcd_quorum"] == {"members": 1, "tolerated_failures": 0}
@@ -121,9 +121,10 @@ def test_duplicate_host_name_is_rejected(
 def test_remove_node_with_forget_cards(hosts: list[ClusterHost]) -> None:
     leaving = hosts[2]
     slots = {serial: card["slot"] for serial, card in cards_of(get_cluster(hosts[0])).items()}
+    mark = mark_logs()
     response = cli_json(hosts[0], "remove_node", "-n", leaving.name, "--forget-cards")
     assert response == {"host": "host-3", "forgotten_serials": ["L0P3"]}
-    leaving.running.wait_event("host left the cluster", after=START)
+    leaving.running.wait_event("host left the cluster", after=mark)
     document = get_cluster(hosts[0])
     assert [host["enabled"] for host in document["hosts"]] == [1, 1, 0]
     assert set(cards_of(document)) == {"L0P1", "L0P2"}

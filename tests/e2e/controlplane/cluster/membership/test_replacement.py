@@ -29,7 +29,7 @@ from tests.support.cluster_hosts import (
     wait_quorum,
     wait_voters,
 )
-from tests.support.procs import START, Program, python_module, suspend, wait_until
+from tests.support.procs import START, Mark, Program, mark_logs, python_module, suspend, wait_until
 
 LEARNER_SECONDS = 8
 SMALL_DISK_MEGABYTES = 150
@@ -51,8 +51,9 @@ def hosts(five: list[ClusterHost]) -> list[ClusterHost]:
             host.start()
     for host in five[3:]:
         if host.member_file.exists():
+            mark = mark_logs()
             cli_json(five[0], "remove_node", "-n", host.name)
-            host.running.wait_event("host left the cluster", after=START)
+            host.running.wait_event("host left the cluster", after=mark)
     wait_voters(five[0], 3)
     for host in five[:3]:
         wait_until(host.etcd.has_leader, f"{host.name}'s etcd has a leader", 30.0)
@@ -85,17 +86,14 @@ def wait_replaced(via: ClusterHost, host: ClusterHost, before: str) -> str:
     return member_id(via, host)
 
 
-def reasons(host: ClusterHost, since: int = 0) -> list[str]:
+def reasons(host: ClusterHost, *, after: Mark) -> list[str]:
     """Return the reasons of the host's `etcd member down` events."""
-    return [str(event["reason"]) for event in host.running.events("etcd member down")[since:]]
+    return [str(event["reason"]) for event in host.running.events("etcd member down", after=after)]
 
 
-def wait_reason(host: ClusterHost, text: str, seconds: float = 40.0) -> str:
-    return str(
-        host.running.wait_event(
-            "etcd member down", seconds, after=START, where=lambda e: text in e["reason"]
-        )["reason"]
-    )
+def wait_reason(host: ClusterHost, text: str, *, after: Mark) -> str:
+    event = host.running.wait_event("etcd member down", after=after, where=lambda e: text in e["reason"])
+    return str(event["reason"])
 
 
 @contextlib.contextmanager
@@ -117,6 +115,7 @@ def add_node_in_background(host: ClusterHost, via: ClusterHost) -> Program:
 
 def test_stuck_learner_times_out_and_unblocks_the_next_host(hosts: list[ClusterHost]) -> None:
     stuck, next_one = hosts[3], hosts[4]
+    mark = mark_logs()
     with broken_etcd(stuck):
         with add_node_in_background(stuck, hosts[0]):
             wait_until(lambda: members(hosts[0]).get(stuck.name), "a learner that does not start", 30.0)
@@ -125,9 +124,9 @@ def test_stuck_learner_times_out_and_unblocks_the_next_host(hosts: list[ClusterH
                 lambda: members(hosts[0]).get(next_one.name, {}).get("started"), "the next host has joined"
             )
         # On a slow machine other learners may also time out and rejoin.
-        logged = wait_until(lambda: timeout_reasons(hosts[:3], stuck), "the learner times out")
+        logged = wait_until(lambda: timeout_reasons(hosts[:3], stuck, after=mark), "the learner times out")
         assert "never started" in logged[0]
-        assert "previous learner was removed" in wait_reason(stuck, "previous learner was removed")
+        wait_reason(stuck, "previous learner was removed", after=mark)
     wait_voters(hosts[0], 5, 60.0)
     wait_quorum(hosts[0], 5)
 
@@ -139,9 +138,9 @@ def test_join_fails_over_when_the_contacted_host_is_suspended(
     newcomer = hosts[3]
     leader = wait_leader(hosts[:3])
     other = next(host for host in hosts[:3] if host is not leader)
-    since = len(newcomer.running.events("add_node waiting"))
+    mark = mark_logs()
     with add_node_in_background(newcomer, leader):
-        wait_until(lambda: len(newcomer.running.events("add_node waiting")) > since, "the join waits")
+        newcomer.running.wait_event("add_node waiting", after=mark)
         leader.running.suspend()
         try:
             wait_until(lambda: members(other).get(newcomer.name, {}).get("started"), "it has joined", 60.0)
@@ -149,9 +148,9 @@ def test_join_fails_over_when_the_contacted_host_is_suspended(
             leader.running.resume()
 
 
-def timeout_reasons(hosts: list[ClusterHost], learner: ClusterHost) -> list[str]:
+def timeout_reasons(hosts: list[ClusterHost], learner: ClusterHost, *, after: Mark) -> list[str]:
     """Return the logged reasons for the learner's timeouts."""
-    events = [event for host in hosts for event in host.running.events("learner timed out")]
+    events = [event for host in hosts for event in host.running.events("learner timed out", after=after)]
     return [event["reason"] for event in events if event["host"] == learner.name]
 
 
@@ -179,7 +178,7 @@ def test_host_whose_peer_address_changed_gets_a_new_member(hosts: list[ClusterHo
     moved.start()
     wait_replaced(hosts[0], moved, before)
     assert members(hosts[0])[moved.name]["peer_urls"] == [f"http://{moved.address}:2390"]
-    assert "changed from" in reasons(moved)[0]
+    assert "changed from" in reasons(moved, after=START)[0]
 
     def written() -> bool:
         records = cluster_or_empty(hosts[0]).get("hosts", [])
@@ -198,7 +197,7 @@ def test_member_with_corrupt_data_is_replaced(hosts: list[ClusterHost]) -> None:
             file.seek(300)
             file.write(bytes(1 << 20))
     host.start()
-    wait_reason(host, "its data is corrupt")
+    wait_reason(host, "its data is corrupt", after=START)
     wait_replaced(hosts[0], host, before)
 
 
@@ -207,14 +206,15 @@ def test_service_detects_removal_of_its_suspended_member(
 ) -> None:
     host = hosts[2]
     pid = host.etcd_pid()
+    mark = mark_logs()
     suspend(pid)  # etcd cannot notice its own removal now
     try:
         cli_json(hosts[0], "remove_node", "-n", host.name)
-        host.running.wait_event("host left the cluster", after=START)
+        host.running.wait_event("host left the cluster", after=mark)
     finally:
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, signal.SIGCONT)
-    wait_reason(host, "was removed from the cluster")
+    wait_reason(host, "was removed from the cluster", after=mark)
     cli_json(host, "add_node", "-n", hosts[0].api)
 
 
@@ -222,14 +222,13 @@ def test_crash_loop_is_logged_once_and_etcd_restarts_from_its_data(
     hosts: list[ClusterHost],
 ) -> None:
     host = hosts[1]
-    since = len(host.running.events("etcd member down"))
     before = members(hosts[0])
-    starts = len(host.running.events("etcd started"))
+    mark = mark_logs()
     with broken_etcd(host, "injected failure"):
         host.kill_etcd()
-        wait_until(lambda: len(host.running.events("etcd started")) >= starts + 5, "five tries", 40.0)
+        wait_until(lambda: len(host.running.events("etcd started", after=mark)) >= 5, "five tries", 40.0)
     wait_until(host.etcd.has_leader, "it serves again", 40.0)
-    messages = reasons(host, since)
+    messages = reasons(host, after=mark)
     assert [reason for reason in messages if "injected failure" in reason] == [
         "etcd exited with code 1: injected failure"
     ]
@@ -266,8 +265,9 @@ def test_peer_in_another_cluster_rejects_the_replacement(hosts: list[ClusterHost
         wipe_state(first)
         first.start()
         cli_json(first, "create_cluster", "--name", "other")
+        mark = mark_logs()
         shutil.rmtree(second.data_dir)
-        assert "peer belongs to cluster other" in wait_reason(second, "cannot replace the member")
+        assert "peer belongs to cluster other" in wait_reason(second, "cannot replace the member", after=mark)
         assert second.member_file.exists(), "it keeps its membership"
         cluster = wait_until(lambda: cluster_or_empty(first).get("hosts"), "the new cluster responds")
         assert [host["host"] for host in cluster] == [first.name]
@@ -292,14 +292,15 @@ def test_full_disk_is_reported_and_loses_no_data(hosts: list[ClusterHost]) -> No
         host.start()  # the mount hides the data, so the member is replaced
         present = wait_replaced(hosts[0], host, before)
         filler = host.data_dir / "filler"
+        mark = mark_logs()
         fill(filler)
         with changing_cards(hosts[0]):
-            wait_reason(host, "free some space")
+            wait_reason(host, "free some space", after=mark)
         wait_until(lambda: cluster_or_empty(hosts[0]), "the other members keep serving", 60.0, every=0.1)
         filler.unlink()
         wait_until(host.etcd.has_leader, "it serves again", 40.0)
         assert member_id(hosts[0], host) == present, "the member was not replaced"
-        assert not any("corrupt" in reason for reason in reasons(host))
+        assert not any("corrupt" in reason for reason in reasons(host, after=START))
         host.running.stop()
     host.start()  # unmounting exposes the data of a removed member
     wait_replaced(hosts[0], host, present)

@@ -12,7 +12,7 @@ import pytest
 from tests.support.addresses import LoopbackNet
 from tests.support.cli import run_cli, run_program
 from tests.support.cluster_hosts import ClusterHost, cli_json, cluster_hosts, get_members, wait_voters
-from tests.support.procs import START, wait_until
+from tests.support.procs import START, Mark, mark_logs, wait_until
 
 
 @pytest.fixture(scope="module")
@@ -22,10 +22,8 @@ def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[ClusterHost]
         yield hosts
 
 
-def wait_reason(host: ClusterHost, text: str) -> None:
-    host.running.wait_event(
-        "etcd member down", 40.0, after=START, where=lambda event: text in event["reason"]
-    )
+def wait_reason(host: ClusterHost, text: str, *, after: Mark) -> None:
+    host.running.wait_event("etcd member down", after=after, where=lambda event: text in event["reason"])
 
 
 def test_changed_peer_address_is_reported_with_the_fix(pair: list[ClusterHost]) -> None:
@@ -34,7 +32,7 @@ def test_changed_peer_address_is_reported_with_the_fix(pair: list[ClusterHost]) 
     host.running.stop()
     host.configure(AWC_ETCD_PEER_PORT="2390")
     host.start()
-    wait_reason(host, "set AWC_ADDRESS and AWC_ETCD_PEER_PORT back")
+    wait_reason(host, "set AWC_ADDRESS and AWC_ETCD_PEER_PORT back", after=START)
     host.running.stop()
     host.configure()
     host.start()
@@ -56,12 +54,13 @@ def test_duplicate_peer_address_is_rejected(pair: list[ClusterHost]) -> None:
 
 def test_data_loss_does_not_create_an_empty_cluster(pair: list[ClusterHost]) -> None:
     host = pair[0]
+    mark = mark_logs()
     shutil.rmtree(host.data_dir)
-    wait_reason(host, "no other host can replace it: run clustercli restore")
-    starts = len(host.running.events("etcd started"))
+    wait_reason(host, "no other host can replace it: run clustercli restore", after=mark)
+    mark = mark_logs()
     refused = run_cli("--host", host.api, "get_cluster")
     assert refused.returncode == 1
-    assert len(host.running.events("etcd started")) == starts
+    assert not host.running.events("etcd started", after=mark)
     assert not list(Path(host.data_dir).glob("member/wal/*"))
     assert host.member_file.exists(), "member.json is kept"
 

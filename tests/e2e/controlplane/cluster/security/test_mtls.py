@@ -43,7 +43,7 @@ from tests.support.cluster_hosts import (
 from tests.support.grpc_peers import RecordingDataplane, serials
 from tests.support.pki import TestAuthority
 from tests.support.pod import Pod
-from tests.support.procs import START, wait_until
+from tests.support.procs import START, Mark, mark_logs, wait_until
 
 SECONDS = 60.0
 
@@ -127,10 +127,13 @@ def authority_of(host: ClusterHost, directory: Path) -> TestAuthority:
     return TestAuthority(directory, pki.load_authority(certificate, key, pki.utc_now()))
 
 
-def audit(host: ClusterHost, call: str, who: str) -> dict[str, Any]:
+def audit(host: ClusterHost, call: str, who: str, *, after: Mark) -> dict[str, Any]:
     """Wait for the audit log entry of a call."""
     return host.running.wait_event(
-        "audit", SECONDS, lambda event: event["call"].endswith(call) and event["who"] == who, after=START
+        "audit",
+        SECONDS,
+        after=after,
+        where=lambda event: event["call"].endswith(call) and event["who"] == who,
     )
 
 
@@ -208,11 +211,12 @@ def test_remote_administration(hosts: list[ClusterHost], admin: Issued) -> None:
 
 
 def test_administrative_calls_are_audited(hosts: list[ClusterHost], admin: Issued) -> None:
+    mark = mark_logs()
     outcome = run_as(hosts[2], admin, "remove_node", "-n", "host-9")
     assert outcome.returncode == 1
-    record = audit(hosts[2], "RemoveNode", "admin alice")
+    record = audit(hosts[2], "RemoveNode", "admin alice", after=mark)
     assert (record["what"], record["result"]) == ("host='host-9'", "NOT_FOUND")
-    local = audit(hosts[0], "CreateCluster", "admin local")
+    local = audit(hosts[0], "CreateCluster", "admin local", after=START)
     assert (local["what"], local["result"]) == ("name='kv-cache'", "OK")
 
     def enrolled() -> list[str]:
@@ -251,6 +255,7 @@ def test_gateway_is_denied_admin_commands(hosts: list[ClusterHost], gateway: Iss
         ("pki", "show"),
         ("create_cluster", "--name", "mine"),
     )
+    mark = mark_logs()
     for command in commands:
         outcome = run_as(hosts[0], gateway, *command)
         assert outcome.returncode == 1, outcome
@@ -258,7 +263,7 @@ def test_gateway_is_denied_admin_commands(hosts: list[ClusterHost], gateway: Iss
     for listing in ("get_members", "get_cluster", "cards", "plan"):
         outcome = run_as(hosts[0], gateway, listing)
         assert (outcome.returncode, "requires role" in outcome.stdout + outcome.stderr) == (0, False)
-    assert audit(hosts[0], "RemoveNode", "gateway pod-1")["result"] == "PERMISSION_DENIED"
+    assert audit(hosts[0], "RemoveNode", "gateway pod-1", after=mark)["result"] == "PERMISSION_DENIED"
 
 
 def test_gateway_cannot_write_to_etcd(hosts: list[ClusterHost], gateway: Issued) -> None:
@@ -329,8 +334,9 @@ def test_a_flood_of_reports_harms_only_its_certificate(
     def listed() -> set[str]:
         return {namespace["name"] for namespace in cli_json(follower, "namespace", "list")["namespaces"]}
 
+    mark = mark_logs()
     assert report(follower, flooder, *[names(0, 5800)] * 100) == [refused] * 100  # 780 KB each
-    assert audit(follower, "ReportGateway", "gateway flooder")["result"] == refused.name
+    assert audit(follower, "ReportGateway", "gateway flooder", after=mark)["result"] == refused.name
     assert report(follower, flooder, *(names(call, 1024) for call in range(20))).count(refused) == 16
     assert report(follower, gateway, ["honest"]) == [grpc.StatusCode.OK]
     alarms = json.loads(run_as(follower, gateway, "alarms").stdout)["alarms"]

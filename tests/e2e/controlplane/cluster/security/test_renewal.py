@@ -18,7 +18,7 @@ from tests.support.cluster_hosts import ClusterHost, card, cli_json, cluster_hos
 from tests.support.grpc_peers import RecordingDataplane, serials
 from tests.support.pki import TestAuthority
 from tests.support.pod import Pod
-from tests.support.procs import START, Program, python_module, wait_until
+from tests.support.procs import START, Program, mark_logs, python_module, wait_until
 from tests.support.runbook import follow_runbook
 
 LIFETIME_SECONDS = 30
@@ -70,13 +70,12 @@ def test_renewal_and_recovery_after_expiry(hosts: list[ClusterHost], tmp_path: P
         assert "gpu-1" in runbook.step()
 
         # The hosts stay down until every certificate has expired, including their own.
+        mark = mark_logs()
         for host in hosts:
             host.running.stop()
         for program in (gateway, agent):
-            assert (
-                "pki renew --dir"
-                in program.wait_event("Certificate unusable", TIMEOUT, after=START)["reason"]
-            )
+            unusable = program.wait_event("Certificate unusable", TIMEOUT, after=mark)
+            assert "pki renew --dir" in unusable["reason"]
             # An attempt before the last renewal may have timed out, which is logged too.
             newest_first = [event["event"] for event in reversed(program.events())]
             since_renewal = newest_first[: newest_first.index("Certificate renewed")]
@@ -88,13 +87,13 @@ def test_renewal_and_recovery_after_expiry(hosts: list[ClusterHost], tmp_path: P
         expired = {("certificate-expired", "pod-1"), ("certificate-expired", "gpu-1")}
         wait_until(lambda: certificate_alarms(second) == expired, "alarms for both", TIMEOUT, every=0.5)
 
-        connections = len(agent.events("Connected to the leader"))
+        mark = mark_logs()
         variables = {"HOST": first.address, "ADMIN": tmp_path / "alice"}
         assert "gateway pod-1" in runbook.step({**variables, "DIR": tmp_path / "pod-1"})
         assert "agent gpu-1" in runbook.repeat({**variables, "DIR": tmp_path / "gpu-1"})
         second.set_cards(card(2), card(3))
         dataplane.wait_plan(lambda plan: "L0P3" in serials(plan), "the gateway follows again")
-        wait_until(lambda: len(agent.events("Connected to the leader")) > connections, "the agent", TIMEOUT)
+        agent.wait_event("Connected to the leader", TIMEOUT, after=mark)
         wait_until(lambda: not certificate_alarms(first), "no alarms", TIMEOUT, every=0.5)
         for program in (gateway, agent):
             assert len(program.events("Certificate unusable")) == 1

@@ -20,7 +20,7 @@ from controlplane.store.membership import list_members
 from controlplane.store.membership_records import read_joins
 from tests.support.addresses import LoopbackNet
 from tests.support.etcd import EtcdCluster
-from tests.support.procs import START, Program, python_environment
+from tests.support.procs import START, Program, mark_logs, python_environment
 
 
 @pytest.fixture
@@ -99,8 +99,9 @@ async def test_suspended_leader_does_not_send_its_call_after_resuming(
     with Program(command, env=python_environment()) as former:
         await asyncio.to_thread(former.wait_line, "decided", 30.0, after=START)
         leadership = await next_leader(client)
+        mark = mark_logs()
         former.resume()
-        await asyncio.to_thread(former.wait_line, "lost the leader's lease is too short", 30.0, after=START)
+        await asyncio.to_thread(former.wait_line, "lost the leader's lease is too short", 30.0, after=mark)
         await leadership.lease.close()
     assert len(await list_members(client)) == 1, "the former leader added no member"
 
