@@ -103,6 +103,19 @@ def test_dead_voter_is_replaced_by_the_learner_after_its_strikes() -> None:
     assert (len(world.newest.voters), len(world.newest.connected)) == (3, 3)
 
 
+def test_two_dead_voters_of_five_are_removed_and_rejoin() -> None:
+    world = formed_cluster(5)
+    assert world.newest is not None
+    _, followers = leader_and_followers(world)
+    for host in followers[:2]:
+        history.crash_host(host, world.now + 60)
+    run_for(world, 50)
+    assert (len(world.newest.voters), len(world.newest.connected)) == (3, 3)
+    assert world.newest.view().enabled_hosts == set(world.hosts)
+    converge(world)
+    assert len(world.newest.voters) == 5
+
+
 def test_voter_that_responds_to_the_fresh_check_is_kept() -> None:
     world = formed_cluster(4)
     leader, victim = leader_and_voting_follower(world)

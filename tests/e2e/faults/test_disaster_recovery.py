@@ -15,9 +15,6 @@ from tests.support.procs import mark_logs
 from tests.support.runbook import follow_runbook
 
 SECURE = True
-# These tests mostly wait, so slow cycles and light traffic save CPU time.
-HOST_SETTINGS = {"AWC_CYCLE_SECONDS": "1"}
-PAUSE_SECONDS = 0.08
 
 pytestmark = [*REQUIRES_NETNS, pytest.mark.timeout(1200)]
 
@@ -50,7 +47,7 @@ def test_recover_from_one_survivor(cluster: ClusterFixture, tmp_path: Path) -> N
     issue(cluster, survivor, "before-loss")
     mark = mark_logs()
     with follow_runbook("Recover from a lost quorum", cluster.hosts, tmp_path) as runbook:
-        with cluster.traffic(pause_seconds=PAUSE_SECONDS) as traffic, expect_no_impact(cluster, traffic):
+        with cluster.traffic() as traffic, expect_no_impact(cluster, traffic):
             for host in lost:
                 host.running.kill()
             cluster.wait(lambda: all(map(is_stale, cluster.gateways)), "the gateways are stale")
@@ -106,7 +103,7 @@ def test_restore_a_running_cluster_and_then_blank_hosts(cluster: ClusterFixture,
     backup = tmp_path / "kv-cache.zip"
     with (
         follow_runbook("Back up and restore", cluster.hosts, tmp_path) as runbook,
-        cluster.traffic(pause_seconds=PAUSE_SECONDS) as traffic,
+        cluster.traffic() as traffic,
         expect_no_impact(cluster, traffic),
     ):
         mark = mark_logs()
@@ -156,7 +153,7 @@ def test_old_and_new_gateways_ignore_a_duplicate_card(cluster: ClusterFixture, t
             f"ip saddr {first.address} tcp dport 4420 reject; }}; }}"
         )
         third.net.nft(block)
-        with cluster.traffic(pause_seconds=PAUSE_SECONDS) as traffic:
+        with cluster.traffic() as traffic:
             duplicate = first.start_card(CardSpec("L2P0", "xdp1", 4421))
             conflict = ("identity-conflict", "L2P0")
             cluster.wait(lambda: conflict in (cluster.console.alarms(third) or ()), "the alarm")

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.cluster_hosts import DEFAULT_LEASE
 from tests.support.etcd import EtcdMember
 from tests.support.http_proxy import set_proxy
 from tests.support.netns_cluster.checks import CARD_OUT, PLAN_CHANGED, LogCursor, expect_no_impact
@@ -46,7 +47,7 @@ class NamedHost(StorageHost):
 
     def configure(self, **extra: str) -> None:
         names = {"AWC_ADDRESS": self.dns_name, "AWC_LISTEN_ADDRESS": self.address, "AWC_PING_PORT": "0"}
-        super().configure(**FAST.settings(), **names, **extra)
+        super().configure(AWC_LEASE_SECONDS=DEFAULT_LEASE, **FAST.settings(), **names, **extra)
 
 
 def publish_names(cluster: ClusterFixture, hosts: Iterable[StorageHost]) -> None:
@@ -92,13 +93,16 @@ def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster
         yield cluster
 
 
-def test_cluster_forms_and_is_backed_up_despite_a_proxy(cluster: ClusterFixture, tmp_path: Path) -> None:
-    cluster.wait_no_alarms()
-    cluster.request(cluster.members[0], "backup", str(tmp_path / "backup"))
-    assert (tmp_path / "backup").stat().st_size > 0
+def check_backup(cluster: ClusterFixture) -> None:
+    """A backup connects to etcd by name, and must bypass the proxy too."""
+    backup = cluster.directory / "backup"
+    cluster.request(cluster.members[0], "backup", str(backup))
+    assert backup.stat().st_size > 0
 
 
 def test_new_addresses_change_no_member_and_lose_no_block(cluster: ClusterFixture) -> None:
+    cluster.wait_no_alarms()
+    check_backup(cluster)
     first, second, third = hosts = cluster.members
     members, logs = member_ids(cluster), LogCursor(cluster)
     for serial, card in cards_of(cluster.request(first, "get_cluster")).items():

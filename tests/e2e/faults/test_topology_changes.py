@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
-
 from tests.support.netns_cluster.checks import (
     CARD_IN,
     CARD_OUT,
@@ -12,19 +10,16 @@ from tests.support.netns_cluster.checks import (
     assert_expected_slots,
     expect_no_impact,
     new_serial,
-    slot_of,
 )
 from tests.support.netns_cluster.fixture import REQUIRES_NETNS, ClusterFixture
-from tests.support.netns_cluster.gateway import Gateway
 from tests.support.netns_cluster.host import CardSpec, StorageHost
 from tests.support.procs import Mark, mark_logs
 
 pytestmark = REQUIRES_NETNS
 SECURE = True
 # Time for a learner to catch up.
-HOST_SETTINGS = {"AWC_LEARNER_SECONDS": "5"}
+HOST_SETTINGS = {"AWC_LEARNER_SECONDS": "10"}
 
-SLOTS = 8
 # etcd treats a learner with 90 % of the raft log as caught up, so it must miss more than 10 %.
 WRITES = 2000
 
@@ -95,26 +90,3 @@ def test_lagging_learner_is_removed_and_rejoins(cluster: ClusterFixture, extra_h
         cluster.network.heal()
         cluster.wait(lambda: member_id(cluster, extra_host.name) not in {None, before}, "the host rejoins")
         cluster.wait_healthy()
-
-
-def counts_one_without_slot(gateway: Gateway) -> bool:
-    return gateway.metrics().get(("xkv_gateway_cluster_cards_without_slot", "")) == 1.0
-
-
-def test_ninth_card_is_reported_but_not_used(cluster: ClusterFixture, extra_host: StorageHost) -> None:
-    known = len(cluster.serials)
-    cluster.join(extra_host)
-    for number in range(SLOTS - known):
-        extra_host.start_card(CardSpec(f"L4P{number}", f"xdp{number}", 4420 + number))
-    cluster.wait_in_use(cluster.serials)
-    plan, logs = cluster.wait_same_plan(), LogCursor(cluster)
-    used = set(cluster.serials)
-    extra_host.start_card(CardSpec("L5P0", "xdp90", 4490))
-    problems = logs.wait_all("Cluster problem")
-    assert all("L5P0" in event["problem"] and event["level"] == "error" for event in problems)
-    cluster.wait(lambda: slot_of(cluster, "L5P0") == -1, "clustercli shows that it has no slot")
-    for gateway in cluster.gateways:
-        cluster.wait(partial(counts_one_without_slot, gateway), "the status file counts it")
-    assert cluster.all_gateways_use(used)
-    assert cluster.wait_same_plan() == plan
-    logs.assert_none(PLAN_CHANGED, CARD_OUT)

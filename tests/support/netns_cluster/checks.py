@@ -99,12 +99,12 @@ def new_serial(serials: set[str], *, displaces: bool) -> str:
 def assert_expected_slots(cluster: ClusterFixture) -> None:
     expected = match_slots(cluster.serials)
     cluster.wait_same_plan()
-    assert {slot_of(cluster, serial): serial for serial in cluster.serials} == expected
+    assert {_slot_of(cluster, serial): serial for serial in cluster.serials} == expected
     for gateway in cluster.gateways:
         assert {slot.slot: slot.card.serial for slot in gateway.plan().slots} == expected
 
 
-def slot_of(cluster: ClusterFixture, serial: str) -> int | None:
+def _slot_of(cluster: ClusterFixture, serial: str) -> int | None:
     document = cluster.get_cluster()
     card = cards_of(document).get(serial) if document else None
     return int(card["slot"]) if card else None

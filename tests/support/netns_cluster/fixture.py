@@ -14,6 +14,7 @@ import pytest
 
 from akv.cli.local import WaitTimeoutError
 from tests.hosts import HostNetwork, host_network, namespace_skip_reason
+from tests.support.cluster_hosts import DEFAULT_LEASE
 from tests.support.netns_cluster.console import Console, health_of
 from tests.support.netns_cluster.gateway import DATAPLANE_READY, Gateway, is_fresh
 from tests.support.netns_cluster.host import CardSpec, StorageHost, running, wait_for
@@ -40,9 +41,10 @@ T = TypeVar("T")
 class Intervals:
     """Timing settings of the cluster services and gateways."""
 
-    cycle_seconds: float = 0.5
+    # Hosts poll etcd once a second at this and any longer cycle. A shorter one multiplies their CPU time.
+    cycle_seconds: float = 1.0
     warmup_cycles: int = 2
-    poll_ms: int = 200
+    poll_ms: int = 400
     # Long enough that a healthy card never times out on a loaded machine.
     io_timeout_ms: int = 4000
 
@@ -87,7 +89,8 @@ class ClusterFixture:
         kind = MonitoredHost if self.monitored else StorageHost
         host = kind.of(self.network.add(name), self.directory / name, *specs, secure=self.secure)
         self.hosts[name] = host
-        host.configure(**{**self.intervals.settings(), **self.settings, **settings})
+        lease = {"AWC_LEASE_SECONDS": DEFAULT_LEASE}  # A fault may hit the leader.
+        host.configure(**{**self.intervals.settings(), **lease, **self.settings, **settings})
         return host
 
     def add_first_hosts(self) -> None:
@@ -293,7 +296,7 @@ class ClusterFixture:
         return health_of(self.get_cluster()) == dict.fromkeys(self.serials, 0)
 
     def traffic(
-        self, *, populate: bool = True, pause_seconds: float = 0.01
+        self, *, populate: bool = True, pause_seconds: float = 0.05
     ) -> AbstractContextManager[ClusterTraffic]:
         """Run requests through every gateway. With `populate`, all dialogs are stored first."""
         return run_traffic(self.gateways, populate=populate, pause_seconds=pause_seconds)

@@ -24,7 +24,7 @@ from tests.support.netns_cluster.faults import (
     leader_suspended_with_etcd,
     prometheus_down,
 )
-from tests.support.netns_cluster.fixture import ClusterFixture
+from tests.support.netns_cluster.fixture import FAST, ClusterFixture
 from tests.support.netns_cluster.gateway import Gateway, is_fresh
 from tests.support.netns_cluster.monitored_host import SCRAPE_SECONDS, WINDOW_SECONDS
 from tests.support.netns_cluster.reality import assert_cli_agrees
@@ -36,7 +36,7 @@ SHORT_SECONDS, LONG_SECONDS, LONG_SHARE = (0.3, 2.0), (5.5, 7.0), 0.2
 EVENTS_IN_FAILURE_NOTE = 16
 # Metrics lag behind a fault by a scrape, a leader cycle and a few polls. Ping loss additionally lags by the
 # ping exporter's window.
-STATUS_LAG_SECONDS = SCRAPE_SECONDS + 1.5
+STATUS_LAG_SECONDS = SCRAPE_SECONDS + FAST.cycle_seconds + 5 * FAST.poll_ms / 1000
 PING_LAG_SECONDS = WINDOW_SECONDS + STATUS_LAG_SECONDS
 # Share of faults during which a second one begins.
 OVERLAP_SHARE = 0.35

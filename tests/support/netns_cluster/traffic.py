@@ -17,6 +17,19 @@ from tests.support.netns_cluster.gateway import Gateway
 
 _REQUESTS = 60
 _BLOCK_BYTES = 1024
+_AWAITED_PAUSE_SECONDS = 0.002
+
+
+class _PacedTraffic(Traffic):
+    """Speeds up while the test waits for requests, so that light traffic does not prolong the test."""
+
+    def wait_requests(self, count: int) -> None:
+        pause = self._pause
+        self._pause = _AWAITED_PAUSE_SECONDS
+        try:
+            super().wait_requests(count)
+        finally:
+            self._pause = pause
 
 
 class ClusterTraffic:
@@ -80,13 +93,13 @@ def run_traffic(
 ) -> Iterator[ClusterTraffic]:
     prompts = load_prompts(None, _REQUESTS)
     with ExitStack() as stack:
-        streams = []
+        streams: list[Traffic] = []
         for gateway in gateways:
             client = akv_client.connect(
                 str(gateway.socket), namespace=uuid4().hex, timeout=30.0, arena_bytes=8 << 20
             )
             streams.append(
-                Traffic(Replayer(stack.enter_context(client), _BLOCK_BYTES), prompts, pause_seconds)
+                _PacedTraffic(Replayer(stack.enter_context(client), _BLOCK_BYTES), prompts, pause_seconds)
             )
         traffic = ClusterTraffic(streams)
         traffic.wait_connected()

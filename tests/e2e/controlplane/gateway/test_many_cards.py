@@ -76,6 +76,10 @@ def test_raising_the_limit_and_joining_lose_no_hit_and_move_no_slot(
         for _ in range(4):
             cluster.add_card()
         cluster.wait_until(lambda: len(query(cluster, "plan")["surplus_serials"]) == 4, "four unused cards")
+        unused = ("xkv_gateway_cluster_cards_without_slot", "")
+        cluster.wait_until(lambda: all(g.metrics().get(unused) == 4 for g in cluster.gateways), "the metric")
+        listed = [card for host in query(cluster, "get_cluster")["hosts"] for card in host["cards"]]
+        assert sum(card["slot"] == -1 for card in listed) == 4
         cluster.wait_active(first_eight)
 
         assert len(query(cluster, "cards", "limit", "10")["surplus_serials"]) == 2

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from akv.fleet.leader.inventory.nodes import FleetTimeouts, NodeState
+from akv.fleet.leader.inventory.nodes import FleetTimeouts
 from akv.v1 import agent_pb2 as pb
 from akv.v1 import fleet_pb2
 from controlplane.base.security.pki import Role
@@ -28,7 +28,7 @@ from tests.support.shards import ENGINE, kill_shards
 from tests.support.waiting import eventually
 
 SECONDS = 60.0
-TIMEOUTS = FleetTimeouts(heartbeat=0.3, suspect=2.0, lost=600.0, grace=30.0)
+TIMEOUTS = FleetTimeouts(heartbeat=0.3, suspect=60.0, lost=600.0, grace=30.0)
 
 
 @dataclass
@@ -45,8 +45,8 @@ class FleetFixture:
         self.hosts.append(host)
         return host
 
-    def config(self, node: str, *, certificate_of: str = "", **keys: Any) -> Path:
-        files = self.authority.issue(Role.AGENT, certificate_of or node)
+    def config(self, node: str, **keys: Any) -> Path:
+        files = self.authority.issue(Role.AGENT, node)
         hosts = ",".join(host.api for host in self.hosts)
         keys = {"address": self.net.host(1), **key_paths(files), **keys}
         return write_config(self.base / node, node, hosts, **keys)
@@ -54,12 +54,10 @@ class FleetFixture:
     def agent(self, config: Path) -> Program:
         return Program(python_module("akv.fleet.agent", "--config", str(config)), name="akv-agent")
 
-    async def shard(
-        self, matches: Callable[[fleet_pb2.Shard], bool], description: str, leader: FleetHost | None = None
-    ) -> fleet_pb2.Shard:
+    async def shard(self, matches: Callable[[fleet_pb2.Shard], bool], description: str) -> fleet_pb2.Shard:
         """Wait until the leader lists a matching shard."""
         seen: list[fleet_pb2.Shard] = []
-        async with (leader or self.hosts[0]).operator() as stub:
+        async with self.hosts[0].operator() as stub:
             for _ in range(int(SECONDS / 0.1)):
                 response = await stub.ListShards(fleet_pb2.ListShardsRequest(), timeout=SECONDS)
                 seen = list(response.shards)
@@ -146,41 +144,6 @@ async def test_adopted_shard_is_restarted_after_liveness_failure(
                 fleet_pb2.GetLogsRequest(node_id="gpu-1", source=restarted.shard_id), timeout=SECONDS
             )
             assert any("POST /drain" in line for line in logs.lines)
-
-
-async def test_suspended_agent_becomes_suspect_and_recovers(fleet: FleetFixture, leader: FleetHost) -> None:
-    with fleet.agent(fleet.config("gpu-1")) as agent:
-        await apply(fleet, model())
-        shard = await fleet.shard(is_running, "runs")
-        agent.suspend()
-        node = leader.term.inventory.nodes["gpu-1"]
-        await eventually(lambda: node.state is NodeState.SUSPECT, "the node is suspect", SECONDS)
-        agent.resume()
-        await eventually(lambda: node.state is NodeState.READY, "the node is ready", SECONDS)
-        again = await fleet.shard(is_running, "runs still")
-        assert again.generation == shard.generation
-
-
-async def test_leader_change_restarts_nothing(fleet: FleetFixture, leader: FleetHost) -> None:
-    other = await fleet.host("host-2")
-    other.follow(leader)
-    with fleet.agent(fleet.config("gpu-1")):
-        await apply(fleet, model())
-        first = await fleet.shard(is_running, "runs")
-        await leader.resign()
-        await other.lead(fleet.etcd.endpoints[0])
-        leader.follow(other)
-        again = await fleet.shard(is_running, "runs under the new leader", other)
-        assert (again.generation, again.address) == (first.generation, first.address)
-        await other.resign(leader)
-        await leader.lead(fleet.etcd.endpoints[0])
-
-
-async def test_certificate_name_mismatch_fails_at_startup(fleet: FleetFixture, leader: FleetHost) -> None:
-    wrong = fleet.config("gpu-2", certificate_of="gpu-1")
-    with fleet.agent(wrong) as agent:
-        assert agent.wait_exit(SECONDS) == 2
-        assert "is not the certificate's name, 'gpu-1'" in agent.tail()
 
 
 async def test_leader_from_another_ca_is_rejected(

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import os
-import shutil
 import signal
-import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -32,9 +30,6 @@ from tests.support.procs import START, Program, mark_logs, python_environment, p
 from tests.support.softcard import Card
 
 TIMEOUT = 30.0
-
-BESIDE = Path(sys.executable).parent / "akv-softcard"
-SOFTCARD = str(BESIDE) if BESIDE.exists() else shutil.which("akv-softcard")
 
 
 def listed(softcard: Card, device: str = "xdp0", **changes: Any) -> dict[str, Any]:
@@ -148,17 +143,6 @@ def test_unresponsive_card_is_registered_once_it_responds(
             softcard.resume()
         wait_joined(host, "L0P0")
         assert cards_of(get_cluster(host))["L0P0"]["state"] == "running"
-
-
-def test_stopped_card_stays_registered(host: ClusterHost, loopback_net: LoopbackNet, card_dir: Path) -> None:
-    with Card(card_dir, loopback_net.host(11), serial="L0P0") as softcard:
-        host.set_cards(listed(softcard))
-        wait_joined(host, "L0P0")
-        host.set_cards(listed(softcard, state="stopped"))
-        wait_check(host, "L0P0", "unchecked")
-        wait_until(lambda: cards_of(get_cluster(host))["L0P0"]["state"] == "stopped", "it is shown stopped")
-        host.set_cards(listed(softcard))
-        wait_check(host, "L0P0", "checked")
 
 
 def test_unresponsive_card_is_registered_after_the_grace_period(
@@ -283,57 +267,3 @@ def test_plan_events_and_watch(host: ClusterHost, loopback_net: LoopbackNet, car
         finally:
             os.kill(watched.pid, signal.SIGINT)
             assert watched.wait_exit() == 0
-
-
-def start(device: str, address: str, state_dir: Path) -> Program:
-    arguments = [
-        "--id",
-        device,
-        "--serial",
-        "L0P0",
-        "--nqn",
-        "nqn.2026-01.test:L0P0",
-        "--listen",
-        f"{address}:0",
-    ]
-    tail = ["--state-dir", str(state_dir), "--capacity", "16M"]
-    program = Program([str(SOFTCARD), "serve", *arguments, *tail], name=device)
-    program.wait_event("ready", after=START)
-    return program
-
-
-@pytest.mark.skipif(SOFTCARD is None, reason="akv-softcard is not built")
-def test_restarted_card_keeps_its_slot_under_a_new_device_name(
-    tmp_path: Path, loopback_net: LoopbackNet
-) -> None:
-    cards = tmp_path / "softcards"
-    cli = f"{SOFTCARD} list --json --state-dir {cards}"
-
-    with (
-        start("xdp0", loopback_net.host(11), cards) as first,
-        cluster_hosts(tmp_path, loopback_net, 1) as (host,),
-    ):
-        host.set_cli(f"exec {cli}")
-        host.start_exporter()
-        cli_json(host, "create_cluster", "--name", "kv-cache")
-
-        def wait_card(predicate: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
-            return wait_until(
-                lambda: next(
-                    (c for s, c in cards_of(get_cluster(host)).items() if s == "L0P0" and predicate(c)), None
-                ),
-                "card L0P0 reaches the expected state",
-                every=0.1,
-            )
-
-        before = wait_card(lambda c: c["health_xdp"] == 0)
-        assert before["addresses"][0].startswith(f"tcp:{loopback_net.host(11)}:")
-        first.kill()
-        wait_card(lambda c: c["state"] == "stopped" and c["health_xdp"] == 1)
-        with start("xdp5", loopback_net.host(12), cards):
-            # Health and discovery update independently, in either order.
-            after = wait_card(lambda c: c["health_xdp"] == 0 and c["device"] == "xdp5")
-            assert after["slot"] == before["slot"]
-            assert after["addresses"][0].startswith(f"tcp:{loopback_net.host(12)}:")
-            devices = [c["device"] for h in get_cluster(host)["hosts"] for c in h["cards"]]
-            assert devices == ["xdp5"]

@@ -16,6 +16,7 @@ from clustercli.call import CallError
 from tests.support.addresses import LoopbackNet
 from tests.support.cli import run_cli
 from tests.support.cluster_hosts import (
+    DEFAULT_LEASE,
     ClusterHost,
     cards_of,
     cli_json,
@@ -34,7 +35,8 @@ CARDS = {"L0P1", "L0P2", "L0P3"}
 
 @pytest.fixture(scope="module")
 def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[ClusterHost]]:
-    with cluster_hosts(tmp_path_factory.mktemp("faults"), LoopbackNet.pick(), 3) as hosts:
+    directory = tmp_path_factory.mktemp("faults")
+    with cluster_hosts(directory, LoopbackNet.pick(), 3, AWC_LEASE_SECONDS=DEFAULT_LEASE) as hosts:
         join_all(hosts)
         yield hosts
 

@@ -18,6 +18,7 @@ from clustercli.call import CallError
 from controlplane.base.files import write_atomically
 from tests.support.addresses import LoopbackNet
 from tests.support.cluster_hosts import (
+    DEFAULT_LEASE,
     ClusterHost,
     card,
     cli_json,
@@ -31,14 +32,19 @@ from tests.support.cluster_hosts import (
 )
 from tests.support.procs import START, Mark, Program, mark_logs, python_module, suspend, wait_until
 
-LEARNER_SECONDS = 8
+SETTINGS: dict[str, Any] = {
+    "AWC_LEARNER_SECONDS": "12",
+    "AWC_LEASE_SECONDS": DEFAULT_LEASE,
+    # At the short cycle of other tests, five hosts would occupy most of a core.
+    "AWC_CYCLE_SECONDS": "1",
+}
 SMALL_DISK_MEGABYTES = 150
 
 
 @pytest.fixture(scope="module")
 def five(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[ClusterHost]]:
     directory = tmp_path_factory.mktemp("situations")
-    with cluster_hosts(directory, LoopbackNet.pick(), 5, AWC_LEARNER_SECONDS=str(LEARNER_SECONDS)) as hosts:
+    with cluster_hosts(directory, LoopbackNet.pick(), 5, **SETTINGS) as hosts:
         join_all(hosts[:3])
         yield hosts
 
@@ -154,27 +160,11 @@ def timeout_reasons(hosts: list[ClusterHost], learner: ClusterHost, *, after: Ma
     return [event["reason"] for event in events if event["host"] == learner.name]
 
 
-def test_two_dead_voters_of_five_are_removed_and_rejoin(
-    hosts: list[ClusterHost],
-) -> None:
-    for host in hosts[3:]:
-        cli_json(host, "add_node", "-n", hosts[0].api)
-    wait_voters(hosts[0], 5, 60.0)
-    for host in hosts[3:]:
-        host.running.kill()
-    wait_voters(hosts[0], 3, 60.0)
-    cluster = wait_quorum(hosts[0], 3)
-    assert [host["enabled"] for host in cluster["hosts"]] == [1] * 5, "the hosts stay enabled"
-    for host in hosts[3:]:
-        host.start()
-    wait_voters(hosts[0], 5, 90.0)
-
-
 def test_host_whose_peer_address_changed_gets_a_new_member(hosts: list[ClusterHost]) -> None:
     moved = hosts[1]
     before = member_id(hosts[0], moved)
     moved.running.stop()
-    moved.configure(AWC_ETCD_PEER_PORT="2390", AWC_LEARNER_SECONDS=str(LEARNER_SECONDS))
+    moved.configure(AWC_ETCD_PEER_PORT="2390", **SETTINGS)
     moved.start()
     wait_replaced(hosts[0], moved, before)
     assert members(hosts[0])[moved.name]["peer_urls"] == [f"http://{moved.address}:2390"]
