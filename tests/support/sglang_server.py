@@ -1,6 +1,7 @@
 """A real SGLang server on CPU, with a tiny model and `AkvStorage`."""
 
 import json
+import re
 from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Self
@@ -10,6 +11,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from akv.cli.local.process import wait_until
 from bench.vllm.ports import HOST
 from bench.vllm.server import Completion
+from tests.support.engine_log import LogMark
 from tests.support.engine_process import ADMIN_KEY, EngineProcess
 from tests.support.engine_prompts import TOKENS
 from tests.support.engine_testbed import TIMEOUTS, EngineTestbed, assert_no_exception
@@ -66,13 +68,18 @@ class SglangServer(EngineProcess):
         super().__init__(
             testbed, f"sglang-{model.name}", self.main_module, *arguments, fork_server=fork_server
         )
-        self._log_offset = 0
+        self._started = LogMark(self)
+        self._checked = self._started
 
     def start(self) -> None:
-        # An earlier server with the same model has left its own "ready to roll" in the log.
-        if not self.running and self.log_file.exists():
-            self._log_offset = len(self.read_log())
+        if not self.running:
+            self._started = LogMark(self)
+            self._checked = self._started
         super().start()
+
+    def read_log(self) -> str:
+        """Return the log since the last start. Earlier servers with the same model used the same file."""
+        return self._started.read()
 
     def wait_ready(self) -> Self:
         """Wait for the end of startup, and exclude it from `check_log`. Call it once after each start.
@@ -80,19 +87,23 @@ class SglangServer(EngineProcess):
         SGLang sends itself /freeze_gc at startup, and logs a harmless traceback if it is not yet listening.
         """
         super().wait_ready()
+        self._started.wait_line("ready to roll")
+        self._checked = LogMark(self)
+        return self
+
+    def wait_for_keys(self, ranks: int = 1) -> None:
+        """Wait until each rank has hashed its weights. A rank stores nothing before that."""
         wait_until(
-            lambda: "ready to roll" in self.read_log()[self._log_offset :],
-            "SGLang to start",
+            lambda: len(set(re.findall(r"PID(\d+)\].* akv: fingerprint parts", self.read_log()))) >= ranks,
+            f"the keys of {self.name}",
             processes=[self],
         )
-        self._log_offset = len(self.read_log())
-        return self
 
     def check_log(self) -> None:
         """Fail if the server has logged an exception since its startup or the last check."""
-        unchecked = self.read_log()[self._log_offset :]
-        self._log_offset += len(unchecked)
-        assert_no_exception(unchecked, "Traceback")
+        unchecked = self._checked
+        self._checked = LogMark(self)
+        assert_no_exception(unchecked.read(), "Traceback")
 
     def complete(self, prompt: list[int], max_tokens: int = 4, **fields: object) -> Completion:
         """Run a greedy completion. `fields` are added to the request body."""

@@ -37,8 +37,7 @@ def test_each_node_restores_from_its_own_cache(
             server.log_file = tmp_path / f"node-{rank}.log"
             servers.append(stack.enter_context(server))
         leader = servers[0].wait_ready()
-        testbed.cluster.wait_until(
-            lambda: all("akv: fingerprint parts" in server.read_log() for server in servers), "the keys"
-        )
+        for server in servers:
+            server.wait_for_keys()
         assert StoredPrompt(testbed, leader).repeat() == TOKENS
         leader.check_log()

@@ -13,6 +13,7 @@ from akv_client._protocol import wire
 
 from akv.cli.local.process import wait_until
 from bench.vllm.ports import HOST, server_port
+from tests.support.engine_log import LogMark
 from tests.support.engine_process import EngineProcess
 from tests.support.engine_testbed import EngineTestbed
 from tests.support.fork_server import ForkServer
@@ -104,8 +105,9 @@ def test_pages_are_copied_through_the_port(testbed: EngineTestbed, backend: Back
     testbed.cluster.add_gateway(bind_address=HOST, port=port)
     testbed.cluster.wait_active()
     for pool in ("kv", "mamba"):
+        log = LogMark(backend)
         assert round_trip(backend, keys, pool, {"port": port}) == [0, 0, 12]
-        assert f'gateway connected, {pool} transfers are copied; use "socket"' in backend.read_log()
+        assert f'gateway connected, {pool} transfers are copied; use "socket"' in log.read()
 
 
 @pytest.mark.parametrize(
@@ -215,10 +217,11 @@ def test_files_count_by_content_and_the_part_that_differs_is_shown(
     assert open_copy("copy", "1") == original
     assert backend.rpc.look_up(keys) == 3
 
+    log = LogMark(backend)
     edited = open_copy("original", "2")
     assert backend.rpc.look_up(keys) == 0
     assert [name for name in edited if edited[name] != original[name]] == [part]
-    assert f"{part}={edited[part]}" in backend.read_log()
+    assert f"{part}={edited[part]}" in log.read()
 
 
 def test_forward_hook_counts_by_its_code(backend: Backend, tmp_path: Path) -> None:

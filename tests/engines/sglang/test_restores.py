@@ -16,6 +16,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from akv.cli.local import LocalCard
 from bench.links import UNLIMITED, ShapedCluster
+from tests.support.engine_log import LogMark
 from tests.support.engine_manual import sglang_flags
 from tests.support.engine_prompts import wait_until_caching
 from tests.support.engine_testbed import GATEWAY_SETTINGS, EngineTestbed, assert_same_output
@@ -121,8 +122,7 @@ def running(
     with server:
         rig = Rig(testbed, server.wait_ready(), ranks)
         rig.cluster.set_rate(UNLIMITED)
-        # Nothing is stored until the weights have been hashed.
-        rig.cluster.wait_until(lambda: "akv: fingerprint parts" in server.read_log(), "the keys")
+        server.wait_for_keys(ranks)
         yield rig
         rig.cluster.set_rate(UNLIMITED)
         server.drop_local_cache()  # It fails if a transfer still holds a page.
@@ -188,6 +188,7 @@ def test_queue_does_not_wait_for_one_timeout_after_another(
 
 def test_chats_that_began_without_the_gateway_become_restorable(rig: Rig) -> None:
     chats = [rig.testbed.tokens(SHORT) for _ in range(3)]
+    log = LogMark(rig.server)
     rig.cluster.gateway.dataplane.kill()
     take_two_turns(rig, chats)
     stored = rig.server.metric("akv_store_bytes_total")
@@ -196,8 +197,8 @@ def test_chats_that_began_without_the_gateway_become_restorable(rig: Rig) -> Non
     def is_connected() -> bool:
         rig.server.complete(rig.testbed.tokens(SHORT), 1)
         # Each rank reconnects after its own backoff.
-        states = dict(re.findall(r"PID(\d+)\].* (cache unavailable|available again)", rig.server.read_log()))
-        has_all_ranks = set(states.values()) == {"available again"}
+        states = dict(re.findall(r"PID(\d+)\].* (cache unavailable|available again)", log.read()))
+        has_all_ranks = list(states.values()) == ["available again"] * rig.ranks
         return has_all_ranks and rig.server.metric("akv_store_bytes_total") > stored
 
     rig.cluster.wait_until(is_connected, "every rank to reconnect, and a store")
@@ -269,7 +270,9 @@ def test_short_hit_overtakes_the_loads_of_a_slow_or_hung_card(
 ) -> None:
     """The other hit must go on loading, which it does neither if it is declined nor if it times out."""
     flags = [f"--tp-size={ranks}", WAIT_COMPLETE]
-    with running(testbed, fork_server, models / "llama", *flags, always_load=True, io_timeout=10) as rig:
+    with running(
+        testbed, fork_server, models / "llama", *flags, ranks=ranks, always_load=True, io_timeout=10
+    ) as rig:
         long = rig.store(LONG)
         short = rig.store(SHORT, avoid=long.card)
         for is_hung in (False, True):
