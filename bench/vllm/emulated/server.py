@@ -9,6 +9,7 @@ import pkgutil
 import signal
 import sys
 import traceback
+from contextlib import suppress
 from multiprocessing.connection import Connection, Listener
 from pathlib import Path
 
@@ -58,6 +59,13 @@ def _serve(connection: Connection) -> None:
         connection.send(_portable(error))
 
 
+def _reap_engines(*_: object) -> None:
+    """Reap exited engines. Ignoring SIGCHLD instead would drop their CPU time from this process's total."""
+    with suppress(ChildProcessError):
+        while os.waitpid(-1, os.WNOHANG)[0]:
+            pass
+
+
 def main(address: str) -> None:
     # Run one engine before forking, because vLLM imports many modules only when an engine starts.
     config = EngineConfig(DENSE, blocks=8, flags={"max_model_len": 64})
@@ -66,7 +74,7 @@ def main(address: str) -> None:
     gc.unfreeze()
     gc.collect()
     gc.freeze()
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # Reaps the engines.
+    signal.signal(signal.SIGCHLD, _reap_engines)
     with Listener(f"{address}.new") as listener:
         os.link(f"{address}.new", address)  # The socket appears only once it accepts connections.
         while True:
