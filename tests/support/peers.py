@@ -103,6 +103,12 @@ class PeerServer:
         """Wait for a full hit. On a busy machine, a lookup may give up on a peer after 100 ms."""
         wait_until(lambda: self.restore(chat, namespace) == chat.blocks, "a full hit", START_TIMEOUT)
 
+    def wait_copied(self, chat: Chat) -> None:
+        """Read a peer's chat, and wait until the gateway has copied it to this server's card."""
+        self.wait_restored(chat)
+        with self.connect() as client:
+            wait_until(lambda: not client.stats()["prefix_copies_pending"], "the copies")
+
     def akv(self, *command: str) -> tuple[object, str]:
         with redirect_stdout(io.StringIO()) as output:
             code = run_akv(*command, "--dir", self.directory, "--timeout=60")

@@ -43,6 +43,7 @@ def store_on(card: LocalCard, client: Client) -> tuple[bytes, bytes]:
             return block
 
 
+@pytest.mark.gate
 def test_abandoned_lookups_do_not_block_a_healthy_card(cluster: LocalCluster, client: Client) -> None:
     (hung_key, _), (healthy_key, _) = (store_on(card, client) for card in cluster.cards)
     cluster.cards[0].control("fault io hang")
@@ -93,6 +94,7 @@ def test_deadline_reports_the_blocks_that_were_stored(cluster: LocalCluster, cli
     assert client.exists(keys) == stored == [not client.is_busy(source) for source in sources]
 
 
+@pytest.mark.gate
 def test_cancelled_buffer_is_quarantined_until_the_card_finishes(
     cluster: LocalCluster, client: Client
 ) -> None:

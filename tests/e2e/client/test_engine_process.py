@@ -70,6 +70,7 @@ def test_socket_group_grants_access_to_another_user(short_path: Path) -> None:
 
 
 @pytest.mark.root
+@pytest.mark.gate
 def test_engine_in_a_pid_namespace_recovers_from_a_gateway_crash() -> None:
     if reason := namespace_skip_reason():
         unavailable(reason)

@@ -98,7 +98,7 @@ def test_connection_fault_is_reported_and_recovers(
 @pytest.mark.parametrize(
     ("injected", "fault", "io_timeout_ms"),
     [
-        ("corrupt count=2", "corrupt-values", LONG),
+        pytest.param("corrupt count=2", "corrupt-values", LONG, marks=pytest.mark.gate),
         ("short count=2", "wrong-length", LONG),
         ("bad-digest count=2", "wrong-digest", LONG),
         ("error status=6 count=4", "command-errors", LONG),
@@ -115,6 +115,7 @@ def test_passing_command_fault_is_reported_and_keeps_the_card_live(
 
 
 @pytest.mark.parametrize("io_timeout_ms", [SHORT])
+@pytest.mark.gate
 def test_suspended_card_leaves_service_until_it_resumes(cards: TwoCards) -> None:
     cards.faulty.suspend()
     cards.read_until_reported("hung")

@@ -36,7 +36,7 @@ LENGTHS = [
 ]
 
 
-@pytest.mark.parametrize("drives", [1, 3])
+@pytest.mark.parametrize("drives", [1, pytest.param(3, marks=pytest.mark.gate)])
 def test_large_aligned_gets_are_local_and_exact(rig: Rig, drives: int) -> None:
     card = rig.card(rig.files(drives), f"--max-value={MAX_VALUE}", capacity=48 * MIB // drives + 8 * MIB)
     gateway = rig.gateway(card)

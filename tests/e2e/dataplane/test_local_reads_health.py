@@ -46,7 +46,7 @@ def damage_new_value(drive: Path, before: bytes, segment: int) -> None:
         os.fsync(file.fileno())
 
 
-@pytest.mark.parametrize("path", ["local", "card"])
+@pytest.mark.parametrize("path", [pytest.param("local", marks=pytest.mark.gate), "card"])
 def test_damaged_value_is_a_miss_and_can_be_stored_again(rig: Rig, path: str) -> None:
     signed, encrypted = ALICE, BOB
     [drive] = rig.files(1)
@@ -83,6 +83,7 @@ def test_damaged_value_is_a_miss_and_can_be_stored_again(rig: Rig, path: str) ->
     assert (card.stats()["retrieves_lent"] > 0) == (path == "local")
 
 
+@pytest.mark.gate
 def test_drive_whose_reads_fail_is_reported_and_recovers(rig: Rig) -> None:
     drives = rig.loop_devices(3)
     card = rig.card(drives, "--drive-wait-s=600")

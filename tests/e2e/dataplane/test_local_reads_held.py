@@ -70,7 +70,10 @@ def restart(rig: Rig, card: Card, drives: list[Path], layout: str) -> Card:
     return restarted
 
 
-@pytest.mark.parametrize(("held", "ending"), [(DRIVES, "SIGKILL"), (1, "SIGKILL"), (DRIVES, "SIGTERM")])
+@pytest.mark.parametrize(
+    ("held", "ending"),
+    [(DRIVES, "SIGKILL"), pytest.param(1, "SIGKILL", marks=pytest.mark.gate), (DRIVES, "SIGTERM")],
+)
 def test_buffer_of_a_dead_gateway_is_free_only_after_the_last_byte(rig: Rig, held: int, ending: str) -> None:
     drives = rig.loop_devices(DRIVES)
     card = rig.card(drives)
@@ -139,7 +142,7 @@ def test_buffer_stays_busy_after_its_session_or_card_is_gone(rig: Rig, ending: s
         ("lives", None),
         ("killed", None),
         ("lives", "same"),
-        ("killed", "same"),
+        pytest.param("killed", "same", marks=pytest.mark.gate),
         ("lives", "smaller"),
         ("killed", "fewer-drives"),
     ],

@@ -118,6 +118,7 @@ def test_incomplete_handshakes_time_out(dataplane: Dataplane, bystander: Client)
     dataplane.wait_counter("sessions", 1)
 
 
+@pytest.mark.gate
 def test_client_that_never_reads_uses_bounded_memory(dataplane: Dataplane, bystander: Client) -> None:
     key = os.urandom(32)
     assert bystander.put([key], [os.urandom(MIB)]) == [Status.OK]

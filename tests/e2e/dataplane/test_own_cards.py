@@ -63,6 +63,7 @@ def start() -> Iterator[Start]:
         yield start_engines
 
 
+@pytest.mark.gate
 def test_alternating_conversation_crosses_the_network_once(start: Start) -> None:
     engines = start(2)
     for turn in range(5):
@@ -96,6 +97,7 @@ def test_spread_placement_keeps_one_copy(start: Start) -> None:
 
 
 @pytest.mark.parametrize("encrypt", [False, True])
+@pytest.mark.gate
 def test_sealed_copies_outlive_their_source(start: Start, tmp_path: Path, encrypt: bool) -> None:
     secret = "ab" * 32
     (tmp_path / "secret").write_text(secret)
@@ -114,6 +116,7 @@ def test_sealed_copies_outlive_their_source(start: Start, tmp_path: Path, encryp
         first.server.cards[0].stop()
 
 
+@pytest.mark.gate
 def test_write_rate_limit_sheds_copies_before_new_blocks(start: Start) -> None:
     limit = {"max_write_rate": VALUE // 10, "max_write_burst": 5 * VALUE}
     first, second = start(2, namespaces={"default": limit})
@@ -123,6 +126,7 @@ def test_write_rate_limit_sheds_copies_before_new_blocks(start: Start) -> None:
     assert second.turn("abcdefg") == 7
 
 
+@pytest.mark.gate
 def test_full_card_evicts_a_copied_dialog_from_its_end(start: Start) -> None:
     first, second = start(2)
     chat = "a" * 12
@@ -135,6 +139,7 @@ def test_full_card_evicts_a_copied_dialog_from_its_end(start: Start) -> None:
     assert 4 <= second.turn(chat) < 12
 
 
+@pytest.mark.gate
 def test_suspended_peer_costs_only_its_part_of_a_hit(start: Start) -> None:
     first, second = start(2, lookup_timeout_ms=1000)
     first.turn("ab")
@@ -145,6 +150,7 @@ def test_suspended_peer_costs_only_its_part_of_a_hit(start: Start) -> None:
     second.server.cards[0].resume()
 
 
+@pytest.mark.gate
 def test_worker_takes_only_the_shed_copies_from_its_device(start: Start) -> None:
     first, second = start(2)
     first.turn("abcd")

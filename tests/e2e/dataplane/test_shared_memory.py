@@ -136,7 +136,7 @@ def transfer_while_truncating(dataplane: Dataplane, fd: int) -> bytes:
     raise AssertionError("the gateway never noticed the truncation")
 
 
-@pytest.mark.parametrize("kind", ["memfd", "tmpfs"])
+@pytest.mark.parametrize("kind", [pytest.param("memfd", marks=pytest.mark.gate), "tmpfs"])
 def test_truncated_region_closes_only_its_own_session(
     dataplane: Dataplane, client: Client, kind: str
 ) -> None:

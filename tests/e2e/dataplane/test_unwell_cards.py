@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
-from akv.v1.dataplane_pb2 import CardStatus
 from akv_client import Client, Status
 
+from akv.v1.dataplane_pb2 import CardStatus
 from tests.support.addresses import LoopbackNet
 from tests.support.blocks import count_hits, random_keys, region_buffers, store_blocks, store_on_each_card
 from tests.support.dataplane import Dataplane, TestCard
@@ -95,6 +95,7 @@ def four(
         yield FourCards(cards, dataplane, client, store_on_each_card(dataplane, client, BLOCKS_PER_CARD))
 
 
+@pytest.mark.gate
 def test_new_chats_avoid_a_card_that_cannot_write(four: FourCards) -> None:
     mark = mark_logs()
     four.faulty.fault("file-write", "error", "error=EIO")
@@ -123,6 +124,7 @@ def test_card_that_cannot_read_leaves_service(four: FourCards, fault: str, name:
 
 @pytest.mark.parametrize("settings", [{"io_timeout_ms": 1000}])
 @pytest.mark.parametrize("operation", ["file-read", "file-write"])
+@pytest.mark.gate
 def test_hung_drive_stays_out_until_its_io_works(four: FourCards, operation: str) -> None:
     four.faulty.fault(operation, "hang")
     four.use_until_out_of_service()
@@ -173,6 +175,7 @@ def tear_values(file: Path, payloads: Iterable[bytes]) -> None:
             data[start : start + 4096] = bytes(4096)
 
 
+@pytest.mark.gate
 def test_torn_values_cost_only_their_own_chats(
     tmp_path: Path, loopback_net: LoopbackNet, backend: str
 ) -> None:

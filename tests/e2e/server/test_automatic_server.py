@@ -114,6 +114,7 @@ def user(short_path: Path) -> Iterator[User]:
     user.wait_for_no_process()
 
 
+@pytest.mark.gate
 def test_next_script_finds_the_blocks_on_the_saved_drive(user: User) -> None:
     drive = user.drive("nvme")
     first = user.run("run", "--drive", drive, SMALL, sys.executable, "-c", JOB)
@@ -126,6 +127,7 @@ def test_next_script_finds_the_blocks_on_the_saved_drive(user: User) -> None:
     assert list(user.home.rglob("akv.card")) == [drive / "akv.card"]
 
 
+@pytest.mark.gate
 def test_explicit_server_takes_over_and_the_engine_reconnects(user: User) -> None:
     engine = user.start_engine(SMALL)
     drive = user.drive("nvme")
@@ -144,6 +146,7 @@ def test_explicit_server_takes_over_and_the_engine_reconnects(user: User) -> Non
     assert is_serving(user.paths)
 
 
+@pytest.mark.gate
 def test_eight_engines_share_one_server_until_the_last_is_killed(user: User) -> None:
     engines = [user.start("run", SMALL, *ENGINE) for _ in range(8)]
     for engine in engines:
@@ -194,6 +197,7 @@ def test_child_of_a_killed_engine_does_not_keep_the_server(user: User) -> None:
 
 
 @pytest.mark.parametrize("victim", ["server", "supervisor"])
+@pytest.mark.gate
 def test_engine_outlives_the_server_and_keeps_the_next_one_running(user: User, victim: str) -> None:
     engine = user.start_engine(SMALL)
     with akv_client.connect(user.paths.gateway_socket, namespace="test", timeout=60) as client:

@@ -50,6 +50,7 @@ def make_raid_member(device: Path) -> None:
 
 
 @pytest.mark.parametrize("reuse", [make_swap, make_partition_table, make_raid_member])
+@pytest.mark.gate
 def test_former_card_with_other_data_is_refused(
     device: Path, tmp_path: Path, reuse: Callable[[Path], None]
 ) -> None:
@@ -210,6 +211,7 @@ def test_read_only_device_leaves_the_other_drives_unchanged(tmp_path: Path) -> N
     assert list(tmp_path.iterdir()) == [image]
 
 
+@pytest.mark.gate
 def test_drive_that_has_become_read_only_is_left_out(device: Path, tmp_path: Path) -> None:
     image = sparse_file(tmp_path / "worn", SIZE)
     with loop_device(image) as worn:

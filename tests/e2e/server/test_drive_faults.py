@@ -142,6 +142,7 @@ def verified_load(rig: Rig) -> Iterator[None]:
                 finished.result()
 
 
+@pytest.mark.gate
 def test_late_and_pulled_drives_cost_no_blocks(rig: Rig) -> None:
     late, pulled, renamed = rig.devices[:3]
     with rig.serve(*rig.devices), rig.connect() as client:
@@ -199,6 +200,7 @@ def test_stall_costs_no_block_at_default_settings(rig: Rig) -> None:
         rig.wait_serving(4)
 
 
+@pytest.mark.gate
 def test_dead_drive_is_dropped_and_it_or_its_replacement_rejoins_the_card(rig: Rig, tmp_path: Path) -> None:
     dead, *others = rig.devices
     with rig.serve(*rig.devices, drive_wait=5), verified_load(rig):
@@ -229,6 +231,7 @@ def test_dead_drive_is_dropped_and_it_or_its_replacement_rejoins_the_card(rig: R
                 assert not rig.alarms()
 
 
+@pytest.mark.gate
 def test_hung_drives_end_in_a_serving_card(rig: Rig) -> None:
     """One hangs while it serves, one while the server stops, and both when it starts again."""
     first, second = rig.devices[:2]

@@ -36,6 +36,7 @@ def drives(tmp_path: Path) -> Iterator[tuple[Path, Path]]:
 
 
 @pytest.mark.root
+@pytest.mark.gate
 def test_one_server_guide(drives: tuple[Path, Path], tmp_path: Path) -> None:
     installer = "deploy/install-akv.sh"
     replace = {

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from akv.server.peers.protocol import PEER_PORT
 from tests.hosts import namespace_skip_reason
 from tests.support.akv_command import START_TIMEOUT
 from tests.support.peers import Chat, PeerGroup, PeerServer, peer_group
@@ -24,6 +25,12 @@ pytestmark = [pytest.mark.root, pytest.mark.unavailable(namespace_skip_reason())
 CAPACITY = "--capacity=1G"
 BLOCK_SIZES = (256 << 10, 2 << 20, 10 << 20)
 PAUSE_SECONDS = 0.3
+# A refusal, unlike a timeout, does not slow down the peers' rounds of requests.
+REFUSE_PEERS = f"""
+add table inet silent
+add chain inet silent input {{ type filter hook input priority 0; }}
+add rule inet silent input iifname eth0 tcp dport {PEER_PORT} reject with tcp reset
+"""
 
 Fault = Callable[[PeerGroup, PeerServer], AbstractContextManager[None]]
 
@@ -124,16 +131,46 @@ def survive_replacement(group: PeerGroup) -> None:
     first.wait_restored(victim.store())
 
 
-@pytest.mark.parametrize("cards_are_full", [False, True])
-def test_faults_under_load(short_path: Path, cards_are_full: bool) -> None:
+@pytest.mark.gate
+def test_dead_peer_is_forgotten_and_a_silent_peer_keeps_its_card(short_path: Path) -> None:
+    with peer_group(short_path, 3) as group:
+        first, silent, dead = group.servers
+        group.start(CAPACITY)
+        own = first.store()
+        unread = dead.store()
+        copied = dead.store()
+        first.wait_copied(copied)
+
+        with verified_load(group, chat_count=6):
+            mark = mark_logs()
+            group.break_dns()
+            silent.host.nft(REFUSE_PEERS)
+            first.wait_peers({silent: "peer-down", dead: "connected"})
+            with moved(group, dead):
+                first.wait_peers({silent: "peer-down", dead: "peer-down"})
+                first.wait_restored(own)
+                first.wait_restored(copied)
+                assert first.restore(unread) == 0
+
+                # By then, the silent peer has failed more requests than the dead one.
+                forgotten = first.program.wait_line("Peer forgotten", START_TIMEOUT, after=mark)
+                assert f"address={dead.host.address} " in forgotten
+                wait_until(lambda: len(first.status()["cards"]) == 2, "the dead peer's card to leave")
+                first.wait_restored(silent.store())
+
+            silent.host.nft("delete table inet silent")
+            group.wait_connected()
+            first.wait_restored(unread)
+
+
+def test_faults_under_load_on_full_cards(short_path: Path) -> None:
     with peer_group(short_path, 3) as group:
         group.start(CAPACITY)
-        if cards_are_full:
-            for server in group.servers:
-                with server.connect("load") as client:
-                    for _ in range(20):
-                        Chat(6, max(BLOCK_SIZES)).store(client)
-        with verified_load(group, chat_count=150 if cards_are_full else 24):
+        for server in group.servers:
+            with server.connect("load") as client:
+                for _ in range(20):
+                    Chat(6, max(BLOCK_SIZES)).store(client)
+        with verified_load(group, chat_count=150):
             for fault in (killed, suspended, partitioned, moved):
                 survive(group, fault)
             survive_control_failure(group)

@@ -24,6 +24,7 @@ systemctl() { :; }
 """
 
 
+@pytest.mark.gate
 def test_two_servers_share_their_blocks_and_their_clears(short_path: Path) -> None:
     with peer_group(short_path, 2) as group:
         first, second = group.servers
@@ -111,6 +112,7 @@ def test_turning_sharing_on_and_off_keeps_blocks_and_clears(short_path: Path) ->
         assert second.restore(shared, "cleared") == shared.blocks
 
 
+@pytest.mark.gate
 def test_a_server_without_drives_may_start_first_and_without_dns(short_path: Path) -> None:
     with peer_group(short_path, 2) as group:
         first, second = group.servers

@@ -42,6 +42,7 @@ def arguments(process: psutil.Process) -> list[str]:
     return []
 
 
+@pytest.mark.gate
 def test_recovers_from_killed_processes_and_a_missing_drive(short_path: Path) -> None:
     first, second = drive_file(short_path / "first"), drive_file(short_path / "second")
     socket = str(short_path / "gateway.sock")
@@ -81,6 +82,7 @@ def test_alarms_name_a_client_of_a_later_release(short_path: Path, tmp_path: Pat
         wait_until(lambda: f"the client is akv {later.series} " in alarm_texts(short_path), "the alarm")
 
 
+@pytest.mark.gate
 def test_an_impostor_on_a_restarting_cards_port_gets_no_block(
     short_path: Path, loopback_net: LoopbackNet
 ) -> None:

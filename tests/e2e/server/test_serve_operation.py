@@ -62,6 +62,7 @@ def test_stats_count_the_first_requests_at_once(short_path: Path) -> None:
     assert total["missed_blocks"] == {"lookup_absent": 10}
 
 
+@pytest.mark.gate
 def test_a_clear_hides_one_namespace_and_survives_a_restart(short_path: Path) -> None:
     with serving(short_path), connect(short_path, "old") as old, connect(short_path, "kept") as kept:
         old_blocks = store_blocks(old, 4)

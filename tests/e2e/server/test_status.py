@@ -72,6 +72,7 @@ def serving(directory: Path, *options: str) -> Iterator[Views]:
         yield Views(directory, server)
 
 
+@pytest.mark.gate
 def test_stalled_drive(short_path: Path) -> None:
     drive = short_path / "second/akv.card"
     with serving(short_path) as views:
@@ -108,6 +109,7 @@ def test_stalled_drive(short_path: Path) -> None:
         assert "card-sick" not in views.akv("status")[1]
 
 
+@pytest.mark.gate
 def test_dropped_drive(short_path: Path) -> None:
     drive = short_path / "second/akv.card"
     with serving(short_path, "--drive-wait=1") as views:

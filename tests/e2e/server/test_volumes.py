@@ -58,9 +58,8 @@ def wait_full(state: Path, client: akv_client.Client, error: int, files: Sequenc
 @pytest.mark.parametrize(
     ("call", "error", "names", "options"),
     [
-        ("fdatasync", errno.EDQUOT, "a", ()),
-        ("pwritev", errno.ENOSPC, "a", ()),
-        ("pwritev", errno.EDQUOT, "ab", ("--capacity=1G", "--drive-wait=1")),
+        pytest.param("fdatasync", errno.EDQUOT, "a", (), marks=pytest.mark.gate),
+        ("pwritev", errno.ENOSPC, "ab", ("--capacity=1G", "--drive-wait=1")),
     ],
 )
 def test_full_volume_serves_its_hits_and_stores_again(

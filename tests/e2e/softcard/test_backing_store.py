@@ -119,6 +119,7 @@ class TestSlowDisk:
             assert queue.store(b"new", VALUE).status == 0
 
 
+@pytest.mark.gate
 def test_idle_cards_report_failed_drives_and_their_recovery(
     tmp_path: Path, loopback_net: LoopbackNet
 ) -> None:

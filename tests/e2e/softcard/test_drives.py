@@ -42,11 +42,7 @@ def test_card_names_the_drive_that_it_waits_for_and_stops_meanwhile(
 
 
 @pytest.mark.parametrize(
-    "fault",
-    [
-        "file-write error",
-        "file-read hang",
-    ],
+    "fault", [pytest.param("file-write error", marks=pytest.mark.gate), "file-read hang"]
 )
 def test_card_drops_a_bad_drive_and_starts_empty_on_the_others(
     tmp_path: Path, loopback_net: LoopbackNet, fault: str

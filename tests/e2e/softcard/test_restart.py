@@ -45,6 +45,7 @@ class TestKill:
                 for key, value in values.items():
                     assert queue.retrieve(key, MIB).data == value
 
+    @pytest.mark.gate
     def test_repeated_kills_during_stores(self, tmp_path: Path, loopback_net: LoopbackNet) -> None:
         """Each key must be absent, or hold its last acknowledged value or a complete later one."""
         extra = ("--file", str(tmp_path / "card.data"))
@@ -124,6 +125,7 @@ def check_versions(queue: Queue, versions: dict[bytes, list[bytes]]) -> None:
 
 
 class TestFile:
+    @pytest.mark.gate
     def test_corrupt_value_is_never_returned(self, tmp_path: Path, loopback_net: LoopbackNet) -> None:
         file = tmp_path / "card.data"
         extra = ("--file", str(file))
