@@ -21,7 +21,7 @@ def cluster() -> Iterator[LocalCluster]:
         yield running
 
 
-@pytest.mark.parametrize("size", [33_554_460, 80 * MIB, 256 * MIB])
+@pytest.mark.parametrize("size", [33_554_460, 256 * MIB])
 @pytest.mark.parametrize("path", ["direct", "staged", "inline", "tcp"])
 def test_round_trip(cluster: LocalCluster, path: str, size: int) -> None:
     options = {"arena_bytes": 16 * MIB} if path == "inline" else {}

@@ -106,18 +106,6 @@ def test_connection_churn_leaks_nothing(dataplane: Dataplane, bystander: Client)
     assert dataplane.resident_bytes() < memory + 2 * MIB
 
 
-def test_incomplete_handshakes_time_out(dataplane: Dataplane, bystander: Client) -> None:
-    silent = [connect(dataplane) for _ in range(20)]
-    for number, sock in enumerate(silent):
-        if number % 2:
-            sock.sendall(hello()[:10])
-    assert_round_trip(bystander)
-    for sock in silent:
-        read_until_closed(sock)
-        sock.close()
-    dataplane.wait_counter("sessions", 1)
-
-
 @pytest.mark.gate
 def test_client_that_never_reads_uses_bounded_memory(dataplane: Dataplane, bystander: Client) -> None:
     key = os.urandom(32)

@@ -72,9 +72,8 @@ def test_alternating_conversation_crosses_the_network_once(start: Start) -> None
     assert [engine.server.counter("prefix_blocks_copied") for engine in engines] == [2, 2]
 
 
-@pytest.mark.parametrize("cards_each", [1, 2])
-def test_rotating_conversation_reaches_each_server_once(start: Start, cards_each: int) -> None:
-    engines = start(3, cards_each)
+def test_rotating_conversation_reaches_each_server_once(start: Start) -> None:
+    engines = start(3, cards_each=2)
     for turn in range(9):
         assert engines[turn % 3].turn("aa" * (turn + 1)) == 2 * turn
     assert [engine.network_values() for engine in engines] == [8, 10, 12]

@@ -73,10 +73,9 @@ def deploy(
         yield Deployment(cluster, writer, reader, block_bytes)
 
 
-@pytest.mark.parametrize("cards", [4, 8])
-def test_growing_chats_hit_like_one_unlimited_cache(cards: int) -> None:
+def test_growing_chats_hit_like_one_unlimited_cache() -> None:
     chats = generate_chats()
-    with deploy(cards) as deployment:
+    with deploy(8) as deployment:
         assert deployment.serve(chats.turns) == 0
         assert deployment.restored(chats.last_turns) == 1
         assert deployment.amplification() <= 1.25

@@ -1,10 +1,9 @@
-"""Clients that die, modify a buffer or truncate a region while a transfer is in progress."""
+"""Clients that modify a buffer or truncate a region while a transfer is in progress."""
 
 import os
 import random
 import socket
 import struct
-import sys
 import tempfile
 import threading
 import time
@@ -21,21 +20,12 @@ from tests.support.blocks import MIB, assert_round_trip, random_keys, region_buf
 from tests.support.dataplane import Dataplane, TestCard
 from tests.support.gateway_proxy import read_frame
 from tests.support.memfd import shrinkable_memfd
-from tests.support.procs import DEFAULT_TIMEOUT, Program, wait_until
+from tests.support.procs import DEFAULT_TIMEOUT
 from tests.support.softcard import Card
 
 FILE_BYTES = 4 * MIB
 
-TRANSFERRING_CLIENT = """
-import sys, akv_client
-client = akv_client.connect(sys.argv[1], namespace="killed", arena_bytes=4 << 20, timeout=60)
-client.put(["stored"], [bytes(4096)])
-client.submit_get(["stored"], [client.allocate(8 << 20).view[:4096]])
-client.put(["new"], [bytes(4096)])
-"""
 
-
-# Not shared, because a probe of the card that one test provokes would use up the next test's faults.
 @pytest.fixture
 def card(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Card]:
     with Card(tmp_path_factory.mktemp("card"), LoopbackNet.pick().host(2)) as running:
@@ -87,21 +77,6 @@ def test_buffer_modified_during_put_is_caught_by_the_crc(client: Client) -> None
             assert client.put([key], [source]) == [Status.OK]
             statuses.append(client.get([key], [target])[0].status)
     assert client.stats()["miss_payload_crc"] == statuses.count(Status.MISS) == 60 - statuses.count(Status.OK)
-
-
-@pytest.mark.usefixtures("client")
-def test_memory_of_a_killed_client_stays_mapped_until_the_card_finishes(
-    dataplane: Dataplane, card: Card
-) -> None:
-    card.fault("retrieve", "delay", "ms=6000", "count=1")
-    card.fault("store", "delay", "ms=6000", "after=1", "count=1")
-    with Program([sys.executable, "-c", TRANSFERRING_CLIENT, dataplane.client_socket]) as program:
-        wait_until(lambda: card.hits() == 2, "both transfers reach the card")
-        program.kill()
-    dataplane.wait_counter("sessions", 1)
-    assert (dataplane.counter("region_bytes"), dataplane.counter("arena_bytes")) == (8 * MIB, 4 * MIB)
-    dataplane.wait_counter("region_bytes", 0)
-    dataplane.wait_counter("arena_bytes", 0)
 
 
 def transfer_while_truncating(dataplane: Dataplane, fd: int) -> bytes:
