@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -105,6 +105,15 @@ class EmulatedTestbed(EngineTestbed):
 
     def read_log(self, engine: Engine) -> str:
         return self._logs[engine].read_text()
+
+    def step_until(self, engine: Engine, condition: Callable[[], object], description: str) -> None:
+        """Run an engine's steps until `condition` is true."""
+
+        def step() -> object:
+            engine.step()
+            return condition()
+
+        self.cluster.wait_until(step, description)
 
     def evict(self, engine: Engine) -> None:
         """Finish the engine's stores, and leave its blocks only on the cards."""

@@ -1,14 +1,12 @@
 """Restores never take the device blocks that their requests need in order to go on."""
 
-from collections.abc import Callable
-
 import pytest
 
 from bench.vllm.emulated.layouts import DEEPSEEK_V4, DENSE, RECURRENT, WINDOW, Layout
 from tests.support.emulated_replica import LORA_FLAGS
 from tests.support.emulated_testbed import EmulatedTestbed
 
-pytestmark = pytest.mark.usefixtures("always_load")
+pytestmark = [pytest.mark.gate, pytest.mark.usefixtures("always_load")]
 
 
 @pytest.mark.parametrize(
@@ -63,22 +61,17 @@ def test_restore_does_not_wait_for_the_blocks_of_a_recompute_behind_it(testbed: 
     engine.complete(urgent)
     testbed.evict(engine)
 
-    def step_until(condition: Callable[[], object], description: str) -> None:
-        def step() -> object:
-            engine.step()
-            return condition()
-
-        testbed.cluster.wait_until(step, description)
-
     with testbed.card_fault("retrieve hang"):
         engine.submit(failing, adapter="first", priority=1)
-        step_until(testbed.affected_cards, "the load")
+        testbed.step_until(engine, testbed.affected_cards, "the load")
         # Its adapter takes the only slot, so that vLLM puts the failed request back into the queue.
         other = engine.submit(testbed.tokens(1), 500, adapter="second")
         steps = engine.stats().steps
-        step_until(lambda: engine.stats().steps > steps, "the other adapter")
+        testbed.step_until(engine, lambda: engine.stats().steps > steps, "the other adapter")
         engine.submit(urgent)
-        step_until(lambda: engine.stats().metrics["akv_load_failed_blocks"], "the load to fail")
+        testbed.step_until(
+            engine, lambda: engine.stats().metrics["akv_load_failed_blocks"], "the load to fail"
+        )
         engine.step(4)
     engine.abort(other)
     testbed.assert_clean(engine)

@@ -47,7 +47,7 @@ def test_prefill_engine_caches_disaggregated_requests(testbed: EmulatedTestbed) 
 @pytest.mark.parametrize(
     ("layout", "batches"),
     [
-        ("dense", 10),
+        pytest.param("dense", 10, marks=pytest.mark.gate),
         *((layout, 100) for layout in ("dense", "window", "recurrent")),
     ],
 )

@@ -61,6 +61,7 @@ def test_one_rank_fails_a_read(testbed: EmulatedTestbed, layout: str) -> None:
     testbed.assert_clean(engine)
 
 
+@pytest.mark.gate
 def test_failed_load_keeps_the_prefix_that_all_ranks_have_read(testbed: EmulatedTestbed) -> None:
     engine = testbed.engine(MLA, ranks=4, setup="tests.support.emulated_hooks:fail_last_batch_last")
     assert engine.complete(stored_prompt(testbed, engine)).external_tokens == STORED * 3 // 4
@@ -90,6 +91,7 @@ def test_event_in_each_step_of_a_load(testbed: EmulatedTestbed, event: str, is_b
     testbed.assert_clean(engine)
 
 
+@pytest.mark.gate
 def test_requests_with_one_prefix_wait_for_its_broadcast(testbed: EmulatedTestbed) -> None:
     engine = testbed.engine(MLA, ranks=2)
     engine.complete_all([stored_prompt(testbed, engine)] * 4)

@@ -17,15 +17,18 @@ from tests.support.emulated_testbed import EmulatedTestbed
 
 SOAK_REQUESTS = int(os.environ.get("AKV_HISTORY_REQUESTS", "0"))
 REQUESTS = 500 if SOAK_REQUESTS else 80
-SCENARIOS = (
+GATE_SCENARIOS = (
     Scenario("dense", outages=True),
+    Scenario("window", chunk_tokens=1, tier=True),
+)
+SCENARIOS = (
+    *GATE_SCENARIOS,
+    Scenario("recurrent", ranks=2, chunk_tokens=1),
     Scenario("dense", chunk_tokens=128, tier=True),
     Scenario("mla", ranks=2, chunk_tokens=64, late_flush=True),
-    Scenario("window", chunk_tokens=1, tier=True),
     Scenario("odd_window"),
     Scenario("odd_window", stages=2, chunk_tokens=64, late_flush=True),
     Scenario("local", chunk_tokens=64),
-    Scenario("recurrent", ranks=2, chunk_tokens=1),
     Scenario("recurrent", match_unit=16, late_flush=True),
     # vLLM zeroes the reused blocks of this layout.
     Scenario("deepseek_v32", chunk_tokens=128, late_flush=True, synchronous=True),
@@ -46,14 +49,15 @@ DIVIDED_LOAD_SCENARIOS = (
 RANDOM_SEEDS = range(100, 116)
 
 
-def scenarios() -> Iterator[Scenario]:
+def scenarios() -> Iterator[object]:
     seeds = itertools.count(int(os.environ.get("AKV_HISTORY_SEED", "0")))
     if SOAK_REQUESTS:
         for _ in range(0, SOAK_REQUESTS, 2 * REQUESTS):  # Each request is also read back.
             yield Scenario.from_seed(next(seeds))
         return
     for scenario in SCENARIOS:
-        yield replace(scenario, seed=next(seeds))
+        marks = [pytest.mark.gate] if scenario in GATE_SCENARIOS else []
+        yield pytest.param(replace(scenario, seed=next(seeds)), marks=marks)
 
 
 @pytest.fixture(scope="module")

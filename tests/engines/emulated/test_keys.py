@@ -1,11 +1,14 @@
 """The engine's identity reaches its keys. tests/integration/client tests the keys themselves."""
 
+import pytest
+
 from bench.vllm.emulated.layouts import DENSE
 from tests.support.emulated_testbed import EmulatedTestbed
 
 STORED = 512
 
 
+@pytest.mark.gate
 def test_blocks_are_shared_only_with_the_same_model_and_salt(testbed: EmulatedTestbed) -> None:
     prompt = testbed.tokens(STORED + 1)
     engine = testbed.engine(DENSE)

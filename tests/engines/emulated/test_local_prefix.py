@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import product
 from typing import TYPE_CHECKING
 
 import pytest
@@ -17,11 +18,9 @@ from tests.support.links import REQUIRES_LINKS
 if TYPE_CHECKING:
     from bench.vllm.emulated.engine import Engine
 
-pytestmark = [
-    *REQUIRES_LINKS,
-    pytest.mark.parametrize("layout", ["dense", "mla", "window", "recurrent"]),
-]
+pytestmark = REQUIRES_LINKS
 
+NAMES = ["dense", "mla", "window", "recurrent"]
 LOCAL = 1024
 TOTAL = 3840
 
@@ -50,7 +49,14 @@ def store_across(testbed: EmulatedTestbed, engines: list[Engine]) -> list[int]:
     return prompt
 
 
-@pytest.mark.parametrize("fault", ["retrieve error", "retrieve hang", "io hang"])
+@pytest.mark.parametrize(
+    ("layout", "fault"),
+    [
+        *(pytest.param(layout, "retrieve error", marks=pytest.mark.gate) for layout in ("dense", "window")),
+        *product(["mla", "recurrent"], ["retrieve error"]),
+        *product(NAMES, ["retrieve hang", "io hang"]),
+    ],
+)
 def test_broken_peer_costs_only_its_part(testbed: EmulatedTestbed, layout: str, fault: str) -> None:
     engines = start_engines(testbed, layout)
     prompt = store_across(testbed, engines)
@@ -63,6 +69,7 @@ def test_broken_peer_costs_only_its_part(testbed: EmulatedTestbed, layout: str, 
     testbed.assert_clean(engines[0])
 
 
+@pytest.mark.parametrize("layout", NAMES)
 @pytest.mark.usefixtures("small_chunks")
 def test_slow_peer_costs_only_its_part(testbed: EmulatedTestbed, cluster: ShapedCluster, layout: str) -> None:
     engines = start_engines(testbed, layout)

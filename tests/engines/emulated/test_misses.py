@@ -7,6 +7,8 @@ import pytest
 from bench.vllm.emulated.layouts import DENSE, LAYOUTS
 from tests.support.emulated_testbed import EmulatedTestbed
 
+pytestmark = pytest.mark.gate
+
 BLOCK = DENSE.block_size
 
 

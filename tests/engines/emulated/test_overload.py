@@ -51,6 +51,7 @@ def stored_on(testbed: EmulatedTestbed, engine: Engine, card: LocalCard, blocks:
     return prompt
 
 
+@pytest.mark.gate
 def test_restores_queue_by_card_and_outlast_the_timeout(
     testbed: EmulatedTestbed, cluster: ShapedCluster
 ) -> None:
@@ -71,6 +72,7 @@ def test_restores_queue_by_card_and_outlast_the_timeout(
     testbed.assert_clean(engine)
 
 
+@pytest.mark.gate
 def test_hit_in_the_cpu_tier_does_not_wait_for_its_busy_card(
     testbed: EmulatedTestbed, cluster: ShapedCluster
 ) -> None:
@@ -85,8 +87,7 @@ def test_hit_in_the_cpu_tier_does_not_wait_for_its_busy_card(
 
     with testbed.card_fault("retrieve hang"):
         engine.submit(on_card)
-        while not testbed.affected_cards():
-            engine.step()
+        testbed.step_until(engine, testbed.affected_cards, "the load")
         engine.submit(in_both)
         while not (replies := engine.take_replies()):
             engine.step()
@@ -94,6 +95,7 @@ def test_hit_in_the_cpu_tier_does_not_wait_for_its_busy_card(
         assert engine.stats().metrics["akv_load_failed_blocks"] == 0
 
 
+@pytest.mark.gate
 def test_slow_restore_is_declined_and_the_next_reads_nothing(
     testbed: EmulatedTestbed, cluster: ShapedCluster
 ) -> None:
@@ -122,6 +124,37 @@ def test_slow_restore_is_declined_and_the_next_reads_nothing(
     testbed.assert_clean(engine)
 
 
+@pytest.mark.gate
+def test_aborted_request_stops_its_load(testbed: EmulatedTestbed, cluster: ShapedCluster) -> None:
+    engine = testbed.engine(WIDE, gpu=Gpu(checks=False))
+    prompt = stored_on(testbed, engine, cluster.cards[0], LONG)
+    cluster.set_rate(MEGABYTE)
+    reads = testbed.counter("gets")
+    request = engine.submit(prompt)
+    testbed.step_until(engine, lambda: testbed.counter("gets") > reads, "the load")
+    engine.abort(request)
+    testbed.assert_clean(engine)
+    assert testbed.counter("gets") - reads < LONG
+
+
+@pytest.mark.gate
+def test_hits_that_wait_for_their_card_leave_the_device_to_other_requests(
+    testbed: EmulatedTestbed, cluster: ShapedCluster
+) -> None:
+    writer = testbed.engine(WIDE, gpu=Gpu(checks=False))
+    prompts = [stored_on(testbed, writer, cluster.cards[0], LONG) for _ in range(8)]
+    # The device could hold all hits. A new engine has not learnt how fast this machine computes.
+    blocks = 9 * LONG
+    engine = testbed.engine(WIDE, blocks=blocks, gpu=Gpu(checks=False))
+    cluster.set_rate(MEGABYTE)
+    for prompt in prompts:
+        engine.submit(prompt)
+    testbed.step_until(engine, lambda: engine.stats().metrics["akv_load_bytes"], "the first load")
+    engine.step(10)
+    assert blocks // 2 < engine.free_blocks() < blocks
+
+
+@pytest.mark.gate
 def test_hung_card_fails_its_whole_queue_and_no_other(
     testbed: EmulatedTestbed, cluster: ShapedCluster
 ) -> None:
@@ -136,7 +169,7 @@ def test_hung_card_fails_its_whole_queue_and_no_other(
     assert testbed.counter("gets") - reads <= LONG + 16  # Two small windows at most.
 
 
-@pytest.mark.parametrize("layout", ["dense", "window", "recurrent"])
+@pytest.mark.parametrize("layout", [pytest.param("dense", marks=pytest.mark.gate), "window", "recurrent"])
 def test_stores_that_are_cut_short_are_restorable(
     testbed: EmulatedTestbed, cluster: ShapedCluster, layout: str
 ) -> None:
@@ -160,6 +193,7 @@ def test_stores_that_are_cut_short_are_restorable(
         assert reader.stats().metrics["akv_load_bytes"] == written["akv_store_bytes"]
 
 
+@pytest.mark.gate
 def test_restore_takes_the_device_from_waiting_stores(
     testbed: EmulatedTestbed, cluster: ShapedCluster
 ) -> None:
@@ -177,6 +211,7 @@ def test_restore_takes_the_device_from_waiting_stores(
     testbed.assert_clean(engine)
 
 
+@pytest.mark.gate
 def test_restore_is_not_searched_again_in_every_step(
     testbed: EmulatedTestbed, cluster: ShapedCluster
 ) -> None:

@@ -30,7 +30,9 @@ def cluster(servers: list[Server]) -> LocalCluster:
     return servers[0].cluster
 
 
-@ALL_LAYOUTS
+@pytest.mark.parametrize(
+    "layout", [pytest.param("dense", marks=pytest.mark.gate), "mla", "window", "recurrent"]
+)
 def test_rotating_conversation_reaches_each_server_once(
     testbed: EmulatedTestbed, servers: list[Server], layout: str
 ) -> None:
@@ -89,7 +91,9 @@ def test_engine_makes_the_copy_after_the_restore(
     testbed.assert_clean(second)
 
 
-@ALL_LAYOUTS
+@pytest.mark.parametrize(
+    "layout", ["dense", "mla", pytest.param("window", marks=pytest.mark.gate), "recurrent"]
+)
 @pytest.mark.parametrize("role", ["kv_both", "kv_consumer"])
 def test_prompt_that_is_only_read_crosses_the_network_once(
     testbed: EmulatedTestbed, servers: list[Server], layout: str, role: str

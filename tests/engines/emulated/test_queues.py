@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 from uuid import uuid4
@@ -23,14 +23,6 @@ if TYPE_CHECKING:
 BLOCK = DENSE.block_size
 ONE_AT_A_TIME = {"max_num_seqs": 1}
 SLOW_STEPS = Gpu(min_step_seconds=0.02)
-
-
-def step_until(testbed: EmulatedTestbed, engine: Engine, condition: Callable[[], object], what: str) -> None:
-    def step() -> object:
-        engine.step()
-        return condition()
-
-    testbed.cluster.wait_until(step, what)
 
 
 def run_steps(engine: Engine, count: int) -> None:
@@ -55,6 +47,7 @@ def cached_tokens(engine: Engine) -> list[int]:
     return [reply.cached_tokens for reply in engine.take_replies()]
 
 
+@pytest.mark.gate
 def test_batch_reuses_the_documents_that_it_has_stored(testbed: EmulatedTestbed) -> None:
     length = 2 * CHUNK
     engine = testbed.engine(
@@ -74,6 +67,7 @@ def test_batch_reuses_the_documents_that_it_has_stored(testbed: EmulatedTestbed)
     testbed.assert_clean(engine)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("layout", "chunk"), [("dense", CHUNK), ("window", CHUNK), ("recurrent", 64)])
 def test_request_gets_what_another_engine_stored_meanwhile(
     testbed: EmulatedTestbed, layout: str, chunk: int
@@ -85,11 +79,12 @@ def test_request_gets_what_another_engine_stored_meanwhile(
     with testbed.expect_misses(lookup=4 + 3), busy(testbed, engine):
         engine.submit(missing)
         engine.submit(partial)
-        step_until(testbed, engine, lambda: engine.stats().metrics["akv_lookup_blocks"] >= 8, "the lookups")
+        testbed.step_until(engine, lambda: engine.stats().metrics["akv_lookup_blocks"] >= 8, "the lookups")
         other.complete_all([missing[: 3 * chunk + 1], partial])
     assert sorted(cached_tokens(engine)) == [3 * chunk, 4 * chunk]
 
 
+@pytest.mark.gate
 def test_request_that_did_not_fit_is_looked_up_again(testbed: EmulatedTestbed) -> None:
     other = testbed.engine(DENSE)
     engine = testbed.engine(DENSE, blocks=70, flags={"max_model_len": 2200}, gpu=SLOW_STEPS)
@@ -101,6 +96,7 @@ def test_request_that_did_not_fit_is_looked_up_again(testbed: EmulatedTestbed) -
     assert cached_tokens(engine) == [5 * CHUNK]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("fault", ["suspend", "kill"])
 def test_request_outlasts_an_outage_of_the_gateway(testbed: EmulatedTestbed, fault: str) -> None:
     namespace = uuid4().hex
@@ -108,17 +104,24 @@ def test_request_outlasts_an_outage_of_the_gateway(testbed: EmulatedTestbed, fau
     prompt = testbed.tokens(2 * CHUNK + 1)
     engine.complete(prompt)
     testbed.evict(engine)
+
+    def has_reconnected() -> bool:
+        states = testbed.cluster.gateway.status().namespace_states
+        # The scheduler and the worker reconnect separately.
+        return sum(state.sessions for state in states if state.name == namespace) == 2
+
     with busy(testbed, engine):
         getattr(testbed.cluster.gateway.dataplane, fault)()
         engine.submit(prompt)
         if fault == "suspend":
-            step_until(testbed, engine, lambda: engine.stats().metrics["akv_lookup_failures"], "the timeout")
+            testbed.step_until(engine, lambda: engine.stats().metrics["akv_lookup_failures"], "the timeout")
         testbed.recover()
         testbed.announcements(namespace)
-        run_steps(engine, 150)  # The worker reconnects separately.
+        testbed.cluster.wait_until(has_reconnected, "the engine to reconnect")
     assert cached_tokens(engine) == [2 * CHUNK]
 
 
+@pytest.mark.gate
 def test_request_outlasts_the_hash_of_the_checkpoint(testbed: EmulatedTestbed) -> None:
     engine = testbed.engine(
         DENSE,
@@ -131,12 +134,14 @@ def test_request_outlasts_the_hash_of_the_checkpoint(testbed: EmulatedTestbed) -
     with busy(testbed, engine):
         engine.submit(prompt)
         run_steps(engine, 10)
+        assert "fingerprint parts" not in testbed.read_log(engine)
         (testbed.directory / RELEASE_FILE).touch()
-        step_until(testbed, engine, lambda: "fingerprint parts" in testbed.read_log(engine), "the hash")
+        testbed.step_until(engine, lambda: "fingerprint parts" in testbed.read_log(engine), "the hash")
     testbed.evict(engine)
     assert engine.complete(prompt).cached_tokens == 2 * CHUNK
 
 
+@pytest.mark.gate
 def test_misses_keep_their_order_and_share_their_refreshes(testbed: EmulatedTestbed) -> None:
     engine = testbed.engine(DENSE, flags={"max_num_batched_tokens": 4096}, role="kv_consumer", gpu=SLOW_STEPS)
     with testbed.expect_misses(lookup=64):
@@ -150,6 +155,7 @@ def test_misses_keep_their_order_and_share_their_refreshes(testbed: EmulatedTest
     assert engine.stats().metrics["akv_lookup_seconds_count"] <= 64 + 16
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("miss_every", [0, 3])
 def test_loads_behind_a_full_batch_preempt_nothing(testbed: EmulatedTestbed, miss_every: int) -> None:
     # The device holds four whole requests, or six prompts.
@@ -167,6 +173,7 @@ def test_loads_behind_a_full_batch_preempt_nothing(testbed: EmulatedTestbed, mis
     testbed.assert_clean(engine)
 
 
+@pytest.mark.gate
 def test_hits_with_a_place_in_the_batch_reserve_nothing_for_their_replies(testbed: EmulatedTestbed) -> None:
     # The device holds three prompts with room to grow, but only one reply of `max_tokens`.
     engine = testbed.engine(DENSE, blocks=46, flags={"max_model_len": 1024}, gpu=SLOW_STEPS)
@@ -182,7 +189,7 @@ def test_hits_with_a_place_in_the_batch_reserve_nothing_for_their_replies(testbe
             engine.step()
 
 
-@pytest.mark.parametrize("layout", ["dense", "window"])
+@pytest.mark.parametrize("layout", [pytest.param("dense", marks=pytest.mark.gate), "window"])
 def test_work_per_step_is_linear_in_the_queue(testbed: EmulatedTestbed, layout: str) -> None:
     gpu = Gpu(checks=False, poll_seconds=0.02)
     prompts = [testbed.tokens(CHUNK + 1) for _ in range(1000)]
@@ -194,7 +201,7 @@ def test_work_per_step_is_linear_in_the_queue(testbed: EmulatedTestbed, layout: 
     with testbed.card_fault("retrieve delay ms=150"):
         for prompt in prompts:
             engine.submit(prompt)
-        step_until(testbed, engine, lambda: engine.stats().metrics["akv_load_bytes"], "the first load")
+        testbed.step_until(engine, lambda: engine.stats().metrics["akv_load_bytes"], "the first load")
         engine.step(10)
     lines = max(map(int, re.findall(r"lines in step: (\d+)", testbed.read_log(engine))))
     metrics = engine.stats().metrics

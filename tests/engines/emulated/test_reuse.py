@@ -63,6 +63,7 @@ def test_generated_blocks_are_stored(testbed: EmulatedTestbed) -> None:
     assert engine.complete(chat + testbed.tokens(5)).cached_tokens == 96
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("chunk_tokens", "end", "chunks"), [(32, 320, 6), (256, 256, 1)])
 def test_load_continues_a_local_hit(
     testbed: EmulatedTestbed, chunk_tokens: int, end: int, chunks: int
@@ -77,6 +78,7 @@ def test_load_continues_a_local_hit(
     assert testbed.counter("hits") - reads == chunks
 
 
+@pytest.mark.gate
 @pytest.mark.usefixtures("small_chunks", "always_load")
 def test_burst_of_restores_takes_turns_on_the_device(testbed: EmulatedTestbed) -> None:
     engine = testbed.engine(DENSE, blocks=41, flags={"max_model_len": 1024})

@@ -11,7 +11,8 @@ from tests.support.emulated_testbed import EmulatedTestbed
 
 # Device blocks for about three requests.
 small_devices = pytest.mark.parametrize(
-    ("layout", "blocks"), [("dense", 56), ("window", 110), ("recurrent", 48)]
+    ("layout", "blocks"),
+    [pytest.param("dense", 56, marks=pytest.mark.gate), ("window", 110), ("recurrent", 48)],
 )
 PATIENT = "tests.support.emulated_hooks:let_slow_machines_keep_up"
 STORED = 512
@@ -78,7 +79,7 @@ def test_engine_takes_its_blocks_back_from_a_slow_card(
         assert engine.stats().metrics["akv_store_dropped_blocks"] > 0
 
 
-@pytest.mark.parametrize("layout", ["dense", "recurrent"])
+@pytest.mark.parametrize("layout", [pytest.param("dense", marks=pytest.mark.gate), "recurrent"])
 @pytest.mark.parametrize("is_asynchronous", [True, False])
 def test_sleep_without_a_drain_stores_no_discarded_kv(
     testbed: EmulatedTestbed, layout: str, is_asynchronous: bool

@@ -58,6 +58,7 @@ def test_recompute_stalls_the_users_that_decode(run: Run) -> None:
     assert figures[PER_TOKEN] == pytest.approx(1e3 * STEP_SECONDS * 20 / (20 - _RECOMPUTE_SECONDS), rel=0.03)
 
 
+@pytest.mark.gate
 def test_card_that_slows_down_is_given_up(run: Run) -> None:
     figures = run("slowdown")
     assert figures[DECLINED] == 1
@@ -69,12 +70,14 @@ def test_decoding_users_do_not_make_a_hit_wait_for_a_very_slow_card(run: Run) ->
     assert figures[HIT_TTFT] < _GIGABYTES / ENGINE_CASES["decoding-slow-card"].gbps / 2
 
 
+@pytest.mark.gate
 def test_hit_is_loaded_if_recomputing_it_would_stall_other_users(run: Run) -> None:
     assert _GIGABYTES / 4 > _RECOMPUTE_SECONDS
     figures = run("decoding", gbps=4, hits=1, seconds=12)
     assert figures[PER_TOKEN] < 1.1 * 1e3 * STEP_SECONDS
 
 
+@pytest.mark.gate
 def test_short_prompts_do_not_make_a_long_hit_look_cheap(run: Run) -> None:
     assert run("mixed-short-replies", hits=1, seconds=25)[COMPUTED] < 1
 
@@ -83,6 +86,7 @@ def test_engine_that_has_computed_nothing_loads_a_long_hit_from_a_middling_card(
     assert run("cold-slow-gpu")[DECLINED] == 0
 
 
+@pytest.mark.gate
 def test_miss_waits_less_than_a_step_for_its_lookup(run: Run) -> None:
     with_akv, without = (run("misses-short", seconds=5, **changes) for changes in ({}, {"system": NO_CACHE}))
     assert with_akv[TTFT_P50] < without[TTFT_P50] + STEP_SECONDS / 2

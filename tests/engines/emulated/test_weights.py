@@ -115,6 +115,7 @@ def test_planted_bug_is_caught(testbed: EmulatedTestbed, bug: str) -> None:
     print(f"{bug}: caught after {history.counts['requests']} requests")
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("sleeps", [False, True])
 def test_each_version_of_the_weights_keeps_its_hits(testbed: EmulatedTestbed, sleeps: bool) -> None:
     prompt = testbed.tokens(STORED + 1)
@@ -126,6 +127,7 @@ def test_each_version_of_the_weights_keeps_its_hits(testbed: EmulatedTestbed, sl
         assert (reply.cached_tokens, reply.external_tokens) == (cached, cached)
 
 
+@pytest.mark.gate
 def test_settings_still_count_after_an_update(testbed: EmulatedTestbed) -> None:
     prompt = testbed.tokens(STORED + 1)
     engines = [testbed.engine(DENSE, options=options) for options in ({}, {"model_id": "other"}, {})]
@@ -134,7 +136,7 @@ def test_settings_still_count_after_an_update(testbed: EmulatedTestbed) -> None:
     assert [engine.complete(prompt).cached_tokens for engine in engines] == [0, 0, STORED]
 
 
-@pytest.mark.parametrize("load_format", ["auto", "dummy"])
+@pytest.mark.parametrize("load_format", [pytest.param("auto", marks=pytest.mark.gate), "dummy"])
 def test_direct_update_that_overlaps_a_request_reaches_no_other_replica(
     testbed: EmulatedTestbed, load_format: str
 ) -> None:
@@ -216,6 +218,7 @@ def read_adapter_again_during_a_prefill(testbed: EmulatedTestbed, setup: str | N
     return reader.complete(prompt, adapter="tuned").cached_tokens
 
 
+@pytest.mark.gate
 @pytest.mark.usefixtures("small_chunks")
 def test_adapter_that_changes_under_a_request_spoils_no_block(testbed: EmulatedTestbed) -> None:
     assert read_adapter_again_during_a_prefill(testbed) <= 4 * STEP_TOKENS
@@ -290,6 +293,7 @@ def test_checkpoint_data_outside_the_parameters_counts(
         engine.wait_idle()
 
 
+@pytest.mark.gate
 def test_update_before_the_first_step_shares_nothing_with_the_old_weights(testbed: EmulatedTestbed) -> None:
     first, second = (testbed.tokens(STORED + 1) for _ in range(2))
     old, new = (testbed.engine(DENSE) for _ in range(2))
