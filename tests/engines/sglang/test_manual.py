@@ -16,6 +16,8 @@ from tests.support.fork_server import ForkServer
 from tests.support.sglang_replica import LORA_FLAGS
 from tests.support.sglang_server import SglangServer
 
+pytestmark = pytest.mark.gate
+
 
 @pytest.fixture(scope="module")
 def testbed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EngineTestbed]:

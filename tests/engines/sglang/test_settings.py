@@ -3,6 +3,8 @@
 import re
 from pathlib import Path
 
+import pytest
+
 from tests.support.engine_process import EngineProcess
 from tests.support.engine_settings import check_classified, read_classification
 from tests.support.engine_testbed import EngineTestbed
@@ -13,6 +15,7 @@ CLASSIFICATION = Path(__file__).with_name("settings.txt")
 BACKEND = REPO_ROOT / "integration/akv_client/sglang"
 
 
+@pytest.mark.gate
 def test_every_setting_and_request_field_is_classified(
     testbed: EngineTestbed, fork_server: ForkServer
 ) -> None:
