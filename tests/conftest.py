@@ -14,7 +14,6 @@ from pathlib import Path
 import pytest
 import structlog
 from hypothesis import HealthCheck, settings
-from xdist.scheduler import LoadFileScheduling
 
 from tests.support.addresses import LoopbackNet
 from tests.support.backends import needs_spdk
@@ -52,39 +51,12 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
-# One worker runs all files of each of these folders. They take longest, so they start first.
-_SERIAL_FOLDERS = (
-    "tests/e2e/faults/",  # A cluster under traffic burns CPU for as long as it lives.
-    "tests/engines/vllm/",  # These share their servers, or the process that they fork from.
-    "tests/engines/sglang/",
-    "tests/engines/emulated/",
-)
-
-
-class _FolderScheduling(LoadFileScheduling):  # type: ignore[misc] # xdist has no types
-    """Distributes tests by file, except those of the serial folders."""
-
-    def _split_scope(self, nodeid: str) -> str:
-        serial = [folder for folder in _SERIAL_FOLDERS if nodeid.startswith(folder)]
-        return serial[0] if serial else super()._split_scope(nodeid)
-
-
 def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(CpuReport())
 
 
-@pytest.hookimpl(optionalhook=True)
-def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> _FolderScheduling:
-    return _FolderScheduling(config, log)
-
-
 def pytest_runtest_setup(item: pytest.Item) -> None:
     check_marks(item)
-
-
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Start the longest tests first, so that no worker is left running alone at the end."""
-    items.sort(key=lambda item: [not item.nodeid.startswith(prefix) for prefix in _SERIAL_FOLDERS])
 
 
 @pytest.fixture(params=["kv-nvme", pytest.param("kv-spdk", marks=needs_spdk)])
