@@ -142,6 +142,23 @@ def test_request_outlasts_the_hash_of_the_checkpoint(testbed: EmulatedTestbed) -
 
 
 @pytest.mark.gate
+def test_long_prefill_waits_only_briefly_for_an_older_lookup(testbed: EmulatedTestbed) -> None:
+    options = {"lookup_timeout": 600, "io_timeout": 600}  # No timeout ends the lookup.
+    engine = testbed.engine(DENSE, options=options, flags={"max_num_batched_tokens": 64, "max_num_seqs": 2})
+    testbed.cluster.gateway.dataplane.suspend()
+    engine.submit(testbed.tokens(CHUNK + 1))
+    prefill = engine.submit(testbed.tokens(CHUNK - 1))  # It is too short to need a lookup.
+    engine.step()
+    assert engine.stats().steps == 0
+
+    testbed.step_until(engine, lambda: engine.stats().steps >= CHUNK // 64, "the prefill")
+    engine.step(10)
+    assert [reply.request_id for reply in engine.take_replies()] == [prefill]
+    testbed.recover()
+    testbed.assert_clean(engine)
+
+
+@pytest.mark.gate
 def test_misses_keep_their_order_and_share_their_refreshes(testbed: EmulatedTestbed) -> None:
     engine = testbed.engine(DENSE, flags={"max_num_batched_tokens": 4096}, role="kv_consumer", gpu=SLOW_STEPS)
     with testbed.expect_misses(lookup=64):
