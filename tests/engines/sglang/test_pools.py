@@ -141,6 +141,7 @@ def test_hit_needs_the_pages_of_every_pool(
     assert result["extra_pool_hit_pages"]["kv"] == 7  # Tells SGLang where to store the missing window.
 
 
+@pytest.mark.gate
 def test_keys_tell_pools_and_their_ranks_apart(backend: Backend, keys: list[str]) -> None:
     # The pages of the first three pools have the same size, and so do all the states.
     pools: dict[str, object] = {"kv": {}, "swa": {}, "draft": {}, "mamba": {}, "indexer": {}}
@@ -168,6 +169,7 @@ def test_ranks_and_pools_of_a_chat_are_on_one_card(testbed: EngineTestbed, backe
                     )
 
 
+@pytest.mark.gate
 def test_keys_cover_everything_that_changes_a_page(backend: Backend, keys: list[str]) -> None:
     # All pages have the same size and storage type, so only the key can tell them apart.
     variants: list[dict[str, Any]] = [
@@ -274,6 +276,7 @@ def test_gateway_learns_the_misses_and_the_fingerprint(
     assert "layout=" in announced.parts
 
 
+@pytest.mark.gate
 def test_half_a_page_is_a_miss(testbed: EngineTestbed, backend: Backend, keys: list[str]) -> None:
     backend.open()
     before = backend.rpc.counter("store_bytes")

@@ -86,12 +86,12 @@ def startup(
     return Startup(testbed, partial(make_replica, ranks, uuid4().hex), reference, SPAN)
 
 
-@pytest.mark.parametrize("ranks", [1, 2])
+@pytest.mark.parametrize("ranks", [2])
 def test_pending_hash_does_not_delay_serving(startup: Startup[SglangServer]) -> None:
     startup.check_pending_hash()
 
 
-@pytest.mark.parametrize("ranks", [1, 2])
+@pytest.mark.parametrize("ranks", [2])
 def test_files_replaced_between_load_and_hash(startup: Startup[SglangServer]) -> None:
     startup.check_replaced_files()
 

@@ -52,30 +52,21 @@ def cached(testbed: EngineTestbed, server: SglangServer, prompt: list[int], **fi
     return completion.cached_tokens
 
 
-def test_update_from_tensors_misses(testbed: EngineTestbed, start: Start) -> None:
-    replica = start()
-    prompt = StoredPrompt(testbed, replica.server)
-    replica.update(1, "tensors")
-    assert cached(testbed, replica.server, prompt.tokens) == 0
-
-
-def test_untouched_replica_is_not_affected(testbed: EngineTestbed, start: Start) -> None:
-    updated, untouched = start(), start()
-    prompt = testbed.tokens(TOKENS + 5)
-    updated.update(1, "tensors")
-    updated.server.drop_local_cache()
-    updated.server.call("POST", "/hicache/storage-backend/clear")
-    assert cached(testbed, updated.server, prompt) == 0
-    assert cached(testbed, untouched.server, prompt) == 0
-
-
-def test_same_update_shares_whatever_came_before(testbed: EngineTestbed, start: Start) -> None:
+def test_update_shares_only_with_the_same_update_whatever_came_before(
+    testbed: EngineTestbed, start: Start
+) -> None:
     first, second = start("--weight-version=1"), start("--weight-version=2")
-    second.restart(2)
-    prompt = testbed.tokens(TOKENS + 5)
+    earlier = StoredPrompt(testbed, first.server)
     first.update(1, "tensors")
-    second.update(1, "disk without flush")
+    assert cached(testbed, first.server, earlier.tokens) == 0
+
+    prompt = testbed.tokens(TOKENS + 5)
+    first.server.call("POST", "/hicache/storage-backend/clear")
     assert cached(testbed, first.server, prompt) == 0
+    assert cached(testbed, second.server, prompt) == 0
+
+    second.restart(2)
+    second.update(1, "disk without flush")
     assert cached(testbed, second.server, prompt) == TOKENS
 
 
