@@ -53,6 +53,9 @@ from controlplane.store.lease import Lease
 from controlplane.store.membership import Member
 from controlplane.store.membership_records import clear_join
 
+# TTL of the leader's lease, which is renewed after a third of the TTL. The remaining two thirds must cover
+# CHANGE_LEASE_SECONDS.
+LEASE_SECONDS = 5
 _DEFRAGMENT_AT_START = {"experimental-bootstrap-defrag-threshold-megabytes": "1"}
 
 # The failures that `decide` handles. Any other exception is a bug.
@@ -243,7 +246,7 @@ class Executor:
 
     async def _campaign(self, _: actions.Campaign) -> None:
         client = self.connection.client
-        lease = await Lease.grant(client, self.settings.lease_seconds)
+        lease = await Lease.grant(client, LEASE_SECONDS)
         try:
             self.leadership = await campaign(client, lease, self.settings.host)
         finally:

@@ -158,14 +158,6 @@ class ClusterSettings(Settings):
     cycle_seconds: float = _setting(
         6, "Interval of card discovery and of the leader's cycle.", ge=0.1, le=3600
     )
-    # The lease is renewed after a third of its TTL. The remaining two thirds must cover CHANGE_LEASE_SECONDS.
-    lease_seconds: int = _setting(
-        5,
-        "TTL of the leader's lease, and so the time until another host replaces a failed leader. Raise it if "
-        "an overloaded leader logs `leadership lost`.",
-        ge=5,
-        le=300,
-    )
 
     # etcd
     etcd_client_port: Port = _setting(2379, "etcd's client port.")

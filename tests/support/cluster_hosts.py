@@ -26,10 +26,6 @@ from tests.support.etcd import EtcdMember
 from tests.support.procs import START, Program, mark_logs, python_environment, python_module, wait_until
 
 CYCLE_SECONDS = 0.4
-# Values of AWC_LEASE_SECONDS. Hosts use the long lease, so that a busy machine does not depose their leader.
-# A test that kills or suspends a leader asks for the default, and must then expect an election at any time.
-LONG_LEASE = "30"
-DEFAULT_LEASE = "5"
 START_SECONDS = 60.0
 API_PORT, EXPORTER_PORT = 5000, 7891
 
@@ -147,7 +143,6 @@ class ClusterHost:
             # Scripted cards do not respond to NVMe Identify.
             "AWC_CARD_CHECK_SECONDS": "0",
             "AWC_CYCLE_SECONDS": str(CYCLE_SECONDS),
-            "AWC_LEASE_SECONDS": LONG_LEASE,
             "AWC_WITNESS": str(int(self.witness)),
             "AWC_METRICS": "exporters",
             "AWC_MONITORING_DIR": str(self.monitoring_dir),

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cluster_hosts import DEFAULT_LEASE
 from tests.support.etcd import EtcdMember
 from tests.support.http_proxy import set_proxy
 from tests.support.netns_cluster.checks import CARD_OUT, PLAN_CHANGED, LogCursor, expect_no_impact
@@ -47,7 +46,7 @@ class NamedHost(StorageHost):
 
     def configure(self, **extra: str) -> None:
         names = {"AWC_ADDRESS": self.dns_name, "AWC_LISTEN_ADDRESS": self.address, "AWC_PING_PORT": "0"}
-        super().configure(AWC_LEASE_SECONDS=DEFAULT_LEASE, **FAST.settings(), **names, **extra)
+        super().configure(**FAST.settings(), **names, **extra)
 
 
 def publish_names(cluster: ClusterFixture, hosts: Iterable[StorageHost]) -> None:

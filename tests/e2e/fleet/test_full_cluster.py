@@ -28,7 +28,6 @@ from tests.support.addresses import LoopbackNet
 from tests.support.agents import write_config
 from tests.support.cli import Outcome, run_cli
 from tests.support.cluster_hosts import (
-    DEFAULT_LEASE,
     ClusterHost,
     cli_json,
     cluster_hosts,
@@ -112,9 +111,7 @@ class FleetFixture:
 
 @pytest.fixture
 def fleet(tmp_path: Path, loopback_net: LoopbackNet) -> Iterator[FleetFixture]:
-    with cluster_hosts(
-        tmp_path / "hosts", loopback_net, 3, secure=True, AWC_LEASE_SECONDS=DEFAULT_LEASE
-    ) as hosts:
+    with cluster_hosts(tmp_path / "hosts", loopback_net, 3, secure=True) as hosts:
         join_all(hosts)
         fixture = FleetFixture(hosts, tmp_path, loopback_net)
         try:

@@ -14,7 +14,6 @@ import pytest
 
 from akv.cli.local import WaitTimeoutError
 from tests.hosts import HostNetwork, host_network, namespace_skip_reason
-from tests.support.cluster_hosts import DEFAULT_LEASE
 from tests.support.netns_cluster.console import Console, health_of
 from tests.support.netns_cluster.gateway import DATAPLANE_READY, Gateway, is_fresh
 from tests.support.netns_cluster.host import CardSpec, StorageHost, running, wait_for
@@ -89,8 +88,7 @@ class ClusterFixture:
         kind = MonitoredHost if self.monitored else StorageHost
         host = kind.of(self.network.add(name), self.directory / name, *specs, secure=self.secure)
         self.hosts[name] = host
-        lease = {"AWC_LEASE_SECONDS": DEFAULT_LEASE}  # A fault may hit the leader.
-        host.configure(**{**self.intervals.settings(), **lease, **self.settings, **settings})
+        host.configure(**{**self.intervals.settings(), **self.settings, **settings})
         return host
 
     def add_first_hosts(self) -> None:

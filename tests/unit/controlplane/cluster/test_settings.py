@@ -20,7 +20,6 @@ def test_defaults(tmp_path: Path) -> None:
     settings = load_settings(tmp_path, INSECURE | {"AWC_HOST": "storage-1"})
     assert (settings.api_port, settings.etcd_client_port, settings.etcd_peer_port) == (5000, 2379, 2380)
     assert (settings.exporter_port, settings.cycle_seconds) == (7891, 6.0)
-    assert settings.lease_seconds == 5
     assert (settings.warmup_cycles, settings.bad_member_strikes) == (3, 3)
     assert settings.data_dir == Path("/var/lib/etcd")
     assert settings.card_cli == ("akv-softcard", "list", "--json")
@@ -101,7 +100,6 @@ def test_ipv6_loopback_is_bracketed_in_urls(tmp_path: Path) -> None:
         ({"AWC_LEARNER_SECONDS": "0"}, ["AWC_LEARNER_SECONDS", "at least 1"]),
         ({"AWC_EVEN_VOTERS_SECONDS": "0"}, ["AWC_EVEN_VOTERS_SECONDS", "at least 1"]),
         ({"AWC_EXPORTER_TLS": "1"}, ["AWC_EXPORTER_TLS", "AWC_SECURITY=mtls"]),
-        ({"AWC_LEASE_SECONDS": "4"}, ["AWC_LEASE_SECONDS"]),
         ({"AWC_CYCLE_SECONDS": "nan"}, ["AWC_CYCLE_SECONDS"]),
         ({"AWC_INSECURE_SKIP_VERIFY": "xdp0:L0P0"}, ["AWC_INSECURE_SKIP_VERIFY", "device names"]),
         ({"AWC_CARD_CLI": "list 'x"}, ["AWC_CARD_CLI", "quotes"]),

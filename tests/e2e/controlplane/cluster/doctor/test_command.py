@@ -14,7 +14,6 @@ from controlplane.cluster.doctor.docker_check import check_docker
 from tests.support.addresses import LoopbackNet
 from tests.support.cli import run_cli
 from tests.support.cluster_hosts import (
-    DEFAULT_LEASE,
     ClusterHost,
     card,
     cards_of,
@@ -113,7 +112,7 @@ def test_member_checks_and_duplicate_card_detection(tmp_path: Path, loopback_net
 
 def test_hung_peer_is_an_alarm_and_the_checks_still_run(tmp_path: Path, loopback_net: LoopbackNet) -> None:
     alarm = ("service-unreachable", "host-1")
-    with cluster_hosts(tmp_path, loopback_net, 2, AWC_LEASE_SECONDS=DEFAULT_LEASE) as (first, second):
+    with cluster_hosts(tmp_path, loopback_net, 2) as (first, second):
         join_all([first, second])
         suspend(first.running.pid)  # its etcd keeps running
         wait_until(lambda: alarm in get_alarms(second), "the alarm")

@@ -16,7 +16,6 @@ from clustercli.call import CallError
 from tests.support.addresses import LoopbackNet
 from tests.support.cli import run_cli
 from tests.support.cluster_hosts import (
-    DEFAULT_LEASE,
     ClusterHost,
     cards_of,
     cli_json,
@@ -35,8 +34,7 @@ CARDS = {"L0P1", "L0P2", "L0P3"}
 
 @pytest.fixture(scope="module")
 def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[ClusterHost]]:
-    directory = tmp_path_factory.mktemp("faults")
-    with cluster_hosts(directory, LoopbackNet.pick(), 3, AWC_LEASE_SECONDS=DEFAULT_LEASE) as hosts:
+    with cluster_hosts(tmp_path_factory.mktemp("faults"), LoopbackNet.pick(), 3) as hosts:
         join_all(hosts)
         yield hosts
 

@@ -18,7 +18,6 @@ from clustercli.call import CallError
 from controlplane.base.files import write_atomically
 from tests.support.addresses import LoopbackNet
 from tests.support.cluster_hosts import (
-    DEFAULT_LEASE,
     ClusterHost,
     card,
     cli_json,
@@ -34,7 +33,6 @@ from tests.support.procs import START, Mark, Program, mark_logs, python_module, 
 
 SETTINGS: dict[str, Any] = {
     "AWC_LEARNER_SECONDS": "12",
-    "AWC_LEASE_SECONDS": DEFAULT_LEASE,
     # At the short cycle of other tests, five hosts would occupy most of a core.
     "AWC_CYCLE_SECONDS": "1",
 }

@@ -50,9 +50,10 @@ SECONDS = 60.0
 
 @pytest.fixture(scope="module")
 def hosts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[ClusterHost]]:
-    # With the short cycle of other tests, a host on a busy machine has no time left for a flood of calls.
+    # Use the default cycle. With the short cycle of other tests, an idle host needs a quarter of a core. On a
+    # busy machine, the host then has no time left for a flood of calls, and the leader loses its lease.
     directory = tmp_path_factory.mktemp("mtls")
-    with cluster_hosts(directory, LoopbackNet.pick(), 3, secure=True, AWC_CYCLE_SECONDS="2") as hosts:
+    with cluster_hosts(directory, LoopbackNet.pick(), 3, secure=True, AWC_CYCLE_SECONDS="6") as hosts:
         join_all(hosts)
         yield hosts
 
