@@ -11,9 +11,9 @@ from pathlib import Path
 
 import grpc
 import pytest
-from akv.v1 import dataplane_pb2, plan_pb2
 from akv_client import Status
 
+from akv.v1 import dataplane_pb2, plan_pb2
 from controlplane.gateway.dataplane import plan_to_message
 from dataplane._native import BACKENDS
 from dataplane.main import main
