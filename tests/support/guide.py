@@ -129,7 +129,10 @@ class Guide:
         """Like `run`, for a command that keeps running after the last line that the page shows."""
         block = self.remaining.popleft()
         terminal.type(block.commands)
-        return self._check(block, terminal.wait(block.output.splitlines()[-1]))
+        last_line = block.output.splitlines()[-1] + "\n"
+        # The command may already have logged more, such as an alarm, by the time that its output is read.
+        earlier_lines, _, _ = terminal.wait(last_line).partition(last_line)
+        return self._check(block, earlier_lines + last_line)
 
     def poll(self, terminal: Terminal) -> None:
         """Repeat the next block until it succeeds with the page's output."""
