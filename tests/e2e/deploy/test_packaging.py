@@ -313,7 +313,8 @@ def test_uv_builds_a_clone_or_names_the_missing_packages(tmp_path: Path, short_p
     uv = TOOLS / "uv"
     failed = run([uv, "sync"], tmp_path, PKG_CONFIG_LIBDIR=str(short_path))
     assert failed.returncode != 0
-    assert "missing: libsodium-dev, libisal-dev, liburing-dev" in failed.stderr
+    message = " ".join(failed.stderr.split())  # uv wraps the build's output.
+    assert "missing: libsodium-dev, libisal-dev, liburing-dev" in message
 
     output_of([uv, "sync"], tmp_path)
     assert_serves_an_engine([uv, "run", "--project", tmp_path, "akv"], short_path / "sync")
