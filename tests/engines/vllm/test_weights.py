@@ -99,6 +99,12 @@ def test_new_pod_hits_at_once_unless_its_files_were_written(startup: Startup[Vll
     startup.check_new_pod()
 
 
+def test_change_of_metadata_costs_no_sharing(
+    testbed: VllmTestbed, make_replica: MakeReplica, reference: Reference[VllmServer]
+) -> None:
+    Startup(testbed, partial(make_replica, SMALL_CHUNKS), reference, SPAN).check_changed_metadata()
+
+
 def test_new_pod_with_a_model_from_the_hub_hits_at_once(testbed: VllmTestbed, tmp_path: Path) -> None:
     check_new_pod(testbed, tmp_path)
 

@@ -154,6 +154,14 @@ def test_switching_cluster_requires_accept_cluster_uuid(deployment: Deployment, 
         assert program.wait_event("Cluster pinned", after=START)["cluster_uuid"] == records.uuid
 
 
+def test_hosts_are_not_needed_after_member_discovery(deployment: Deployment) -> None:
+    deployment.start()
+    deployment.first.stop()
+    deployment.second.stop()
+    deployment.records.health(deployment.records.cards["L0P1"], Health.SICK)
+    deployment.dataplane.wait_plan(lambda plan: "L0P1" not in serials(plan), "the sick card is out")
+
+
 def test_restart_during_outage_keeps_the_plan(deployment: Deployment) -> None:
     deployment.start()
     deployment.pod.stop()
