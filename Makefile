@@ -7,12 +7,15 @@ MAKEFLAGS += --no-print-directory
 
 # `make check` runs these suites, and .github/workflows/scheduled.yml runs each of them as a job of its own.
 ENGINE_SUITES := test-emulated test-vllm test-releases test-gpu-runner test-sglang
-SUITES := test-server test-dataplane test-cluster test-simulation test-faults test-fleet test-deploy \
+ALL_SUITES := test-server test-dataplane test-cluster test-simulation test-faults test-fleet test-deploy \
   $(ENGINE_SUITES) test-cuda test-fallback test-upgrade asan client-asan tsan tidy fuzz properties
+# The command line may override this list. It is not declared phony, so that make refuses a misspelt name.
+SUITES := $(ALL_SUITES)
 
-.PHONY: $(SUITES) help setup setup-run demo demo-vllm lint docs fmt native-tests test test-gate check test-engines
-.PHONY: test-chart test-systems test-systemd test-k8s dist dist-host test-dist images image-archive check-tag
-.PHONY: publish-image publish-chart publish-client publish-server bench performance lab soak lock proto-baseline clean
+.PHONY: $(ALL_SUITES) help setup setup-run demo demo-vllm lint docs fmt native-tests test test-gate check
+.PHONY: test-engines test-chart test-systems test-systemd test-k8s dist dist-host test-dist images image-archive
+.PHONY: check-tag publish-image publish-chart publish-client publish-server bench performance lab soak lock
+.PHONY: proto-baseline clean
 
 BIN := .venv/bin
 VERSION = $(shell sed -n 's/^version = "\(.*\)"/\1/p' pyproject.toml)
@@ -23,7 +26,6 @@ TEST_WORKERS := $(shell echo $$(($$(nproc) + 2)))
 LEASE_WORKERS := $(JOBS)
 # Each worker starts real engines, which need gigabytes of memory.
 ENGINE_WORKERS := 2
-GATE_WORKERS := $(shell echo $$(($$(nproc) + 1)))
 SECONDS_EACH = $(or $(SECONDS),60)
 PYTEST := $(BIN)/python -m pytest --dist loadfile --no-loadscope-reorder --durations 12
 WITH_HELM := PATH="$$PATH:$(CURDIR)/build/k8s/bin"
@@ -75,8 +77,7 @@ test: lint native-tests ## Lint, native, unit, simulation and integration tests
 test-gate: ## The slow tests that CI runs: the three promises on each route that users take
 	@tools/setup e2e
 	@tools/setup-engines --all
-	@$(BIN)/python -m tools.check_vllm
-	@$(PYTEST) -n $(GATE_WORKERS) --timeout 1800 -m gate tests/e2e tests/engines
+	@$(PYTEST) -n $(TEST_WORKERS) --timeout 1800 -m gate tests/e2e tests/engines
 
 check: ## Run every suite, from test-server to properties, and print the result and time of each (SUITES="A B")
 	@tools/run-targets $(SUITES)
@@ -110,9 +111,9 @@ test-deploy: ## The packages, the installer and the Helm chart
 	@tools/setup-k8s helm
 	@$(WITH_HELM) $(PYTEST) -n $(LEASE_WORKERS) --timeout 1800 tests/e2e/deploy $(CHART_TESTS)
 
-test-emulated: setup ## The vLLM connector on the emulated GPU
+test-emulated: ## The vLLM connector on the emulated GPU
+	@tools/setup e2e
 	@tools/setup-engines $(VLLM)
-	@$(BIN)/python -m tools.check_vllm
 	@$(ENGINE_PYTEST) tests/engines/emulated
 
 test-vllm: setup ## Real vLLM servers on CPU
@@ -127,7 +128,8 @@ test-gpu-runner: setup ## vLLM's GPU model runner on CPU: MTP, sampling and data
 	@tools/setup-engines --triton $(VLLM)
 	@$(ENGINE_PYTEST) tests/engines/gpu_runner
 
-test-sglang: setup ## Real SGLang servers on CPU
+test-sglang: ## Real SGLang servers on CPU
+	@tools/setup e2e
 	@tools/setup-engines --all $(VLLM)
 	@$(ENGINE_PYTEST) tests/engines/sglang
 
@@ -161,7 +163,8 @@ fuzz: ## Fuzz the native code's inputs, each target for SECONDS (60)
 	@tools/setup check
 	@tools/fuzz $(SECONDS_EACH)
 
-properties: setup ## Property tests with fresh random examples
+properties: ## The unit tests, with fresh random examples for the property tests
+	@tools/setup plots
 	@$(BIN)/python -m pytest -q -n $(JOBS) --hypothesis-profile search tests/unit
 
 test-engines: ## The suites of the engines on CPU (VLLM=VERSION|latest tries another release, also in a single suite)

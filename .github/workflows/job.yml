@@ -45,6 +45,15 @@ jobs:
       - run: ${{ inputs.command }}
         env:
           AKV_CI: "1"
+      - name: Keep the fuzzers' crashing inputs and the logs of Kubernetes
+        uses: actions/upload-artifact@v4
+        if: failure()
+        with:
+          name: ${{ inputs.command }}
+          path: |
+            build/fuzz/*-crash-*
+            build/k8s/logs
+          if-no-files-found: ignore
       - uses: actions/upload-artifact@v4
         if: inputs.upload-dist
         with:

@@ -16,7 +16,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        # The Makefile's SUITES, which tests/unit/repo/test_suites.py compares with this list.
+        # The Makefile's ALL_SUITES, which tests/unit/repo/test_suites.py compares with this list.
         suite:
           - test-server
           - test-dataplane
@@ -42,6 +42,7 @@ jobs:
     uses: ./.github/workflows/job.yml
     with:
       command: make ${{ matrix.suite }}
+      timeout-minutes: 90 # longer than any test's own timeout, so that pytest reports a test that hangs
 
   kubernetes:
     if: github.event_name == 'workflow_dispatch' || github.event.schedule == '17 1 * * *'

@@ -56,6 +56,21 @@ def test_manual_lists_each_suite() -> None:
     assert not [suite for suite in suites() if f"`make {suite}`" not in page]
 
 
+@pytest.mark.parametrize(("names", "message"), [("tset-server", "No rule"), ("", "at least one")])
+def test_misspelt_or_missing_suite_fails(names: str, message: str) -> None:
+    result = subprocess.run(
+        ["make", "check", f"SUITES={names}"],
+        cwd=REPO_ROOT,
+        env={"PATH": os.environ["PATH"]},
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
+    assert result.returncode != 0
+    assert message in result.stderr
+
+
 def test_failed_suite_fails_the_run_but_does_not_end_it(tmp_path: Path) -> None:
     (tmp_path / "tools").mkdir()
     runner = shutil.copy(REPO_ROOT / "tools/run-targets", tmp_path / "tools")
