@@ -90,14 +90,14 @@ def test_card_unreachable_from_one_gateway_stays_in_service_elsewhere(cluster: C
         logs.assert_none(CARD_OUT)
 
 
-@pytest.mark.parametrize("direction", ["outgoing", "incoming"])
+@pytest.mark.parametrize("direction", ["outgoing", "incoming", "both"])
 def test_partitioned_leader_is_replaced(cluster: ClusterFixture, direction: str) -> None:
     leader = cluster.leader()
     with cluster.traffic() as traffic, expect_no_impact(cluster, traffic):
         for other in other_hosts(cluster, leader):
-            if direction == "outgoing":
+            if direction != "incoming":
                 cluster.network.cut_one_way(leader.net, other.net)
-            else:
+            if direction != "outgoing":
                 cluster.network.cut_one_way(other.net, leader.net)
         wait_other_leader(cluster, leader)
         traffic.wait_pass()

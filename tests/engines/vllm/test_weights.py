@@ -1,6 +1,7 @@
 """Real vLLM servers give the output of a recompute while their weights and adapters change."""
 
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -12,9 +13,16 @@ from bench.vllm.server import VllmServer
 from tests.support.engine_testbed import assert_no_exception
 from tests.support.vllm_replica import FLAGS, LORA_FLAGS, VllmReplica
 from tests.support.vllm_startup import check_engines_in_one_process, check_new_pod
-from tests.support.vllm_testbed import BLOCK, SMALL_CHUNKS, VllmTestbed
-from tests.support.weight_history import WeightHistory
-from tests.support.weight_replicas import SECOND_RANK_ONLY, Reference, Startup, check_history, running
+from tests.support.vllm_testbed import BLOCK, CHUNK, SMALL_CHUNKS, VllmTestbed
+from tests.support.weight_history import Prompt, WeightHistory
+from tests.support.weight_replicas import (
+    REPLY_TOKENS,
+    SECOND_RANK_ONLY,
+    Reference,
+    Startup,
+    check_history,
+    running,
+)
 
 pytestmark = pytest.mark.timeout(1200)
 
@@ -66,6 +74,78 @@ def test_history(
     ]
     with running(*replicas):
         check_history(WeightHistory(replicas, reference.is_right, seed=ranks, span=SPAN), "extension")
+
+
+class TierAndReader:
+    """A replica behind vLLM's CPU tier, and one that reads what it stores. Every reply is checked.
+
+    The tier knows an adapter by its name, and outlives an update that does not reset it.
+    """
+
+    def __init__(
+        self, testbed: VllmTestbed, make_replica: MakeReplica, reference: Reference[VllmServer]
+    ) -> None:
+        self._testbed = testbed
+        self._reference = reference
+        self._writer = make_replica(has_tier=True, **LORA_FLAGS)
+        self._reader = make_replica(gateway=1, **LORA_FLAGS)
+        self.replicas = (self._writer, self._reader)
+        self._weights = 0
+        self._adapter: int | None = None
+
+    def update(self, version: int, method: str) -> None:
+        for replica in self.replicas:
+            replica.update(version, method)
+        self._weights = version
+
+    def load_adapter(self, version: int, method: str) -> None:
+        for replica in self.replicas:
+            replica.load_adapter("tuned", version, method)
+        self._adapter = version
+
+    @contextmanager
+    def chat_around(self) -> Iterator[None]:
+        """Put a chat into the tier before the body, and continue it afterwards."""
+        self._wait_until_shared()
+        chat = tuple(self._testbed.tokens(CHUNK + BLOCK + 5))
+        assert [self._ask(self._writer, chat) for _ in range(2)] == [0, CHUNK + BLOCK]
+        yield
+        # This request arrives before the workers have reported the change, and the next turn afterwards.
+        assert self._ask(self._writer, chat) == 0
+        self._wait_until_shared()
+        chat += tuple(self._testbed.tokens(CHUNK))
+        self._ask(self._writer, chat)
+        assert self._ask(self._reader, chat) == 2 * CHUNK
+
+    def _ask(self, replica: VllmReplica, prompt: Prompt) -> int:
+        reply = replica.server.complete(
+            prompt, REPLY_TOKENS, model=None if self._adapter is None else "tuned"
+        )
+        assert self._reference.is_right(prompt, reply, self._weights, self._adapter)
+        replica.reset(full=False)
+        return reply.cached_tokens
+
+    def _wait_until_shared(self) -> None:
+        def is_shared() -> bool:
+            prompt = tuple(self._testbed.tokens(CHUNK + 5))
+            self._ask(self._writer, prompt)
+            return self._ask(self._reader, prompt) == CHUNK
+
+        self._testbed.cluster.wait_until(is_shared, "both replicas to know their weights")
+
+
+def test_cpu_tier_puts_no_block_of_earlier_weights_or_adapters_on_the_cards(
+    testbed: VllmTestbed, make_replica: MakeReplica, reference: Reference[VllmServer]
+) -> None:
+    pair = TierAndReader(testbed, make_replica, reference)
+    with running(*pair.replicas):
+        for version, method in enumerate(("keep", "extension"), start=1):
+            with pair.chat_around():
+                pair.update(version, method)
+        pair.load_adapter(0, "unload")
+        for version, method in enumerate(("unload", "in place"), start=1):
+            with pair.chat_around():
+                pair.load_adapter(version, method)
 
 
 def test_history_without_adapters(make_replica: MakeReplica, reference: Reference[VllmServer]) -> None:

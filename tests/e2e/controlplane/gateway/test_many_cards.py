@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -18,6 +19,7 @@ from akv.cli.replay.traffic import Traffic
 from dataplane._native import BACKENDS
 from tests.support.blocks import count_hits, random_keys, store_blocks
 from tests.support.cli import cli, query
+from tests.support.engine_log import LogMark
 
 Dialog = dict[bytes, bytes]
 
@@ -73,6 +75,7 @@ def test_raising_the_limit_and_joining_lose_no_hit_and_move_no_slot(
     with ExitStack() as stack:
         loads = [stack.enter_context(Traffic(Replayer(client, 1024), prompts, 0.01)) for client in clients]
         observations = [stack.enter_context(load.observe()) for load in loads]
+        log = LogMark(cluster.gateway.control)
         for _ in range(4):
             cluster.add_card()
         cluster.wait_until(lambda: len(query(cluster, "plan")["surplus_serials"]) == 4, "four unused cards")
@@ -80,6 +83,8 @@ def test_raising_the_limit_and_joining_lose_no_hit_and_move_no_slot(
         cluster.wait_until(lambda: all(g.metrics().get(unused) == 4 for g in cluster.gateways), "the metric")
         listed = [card for host in query(cluster, "get_cluster")["hosts"] for card in host["cards"]]
         assert sum(card["slot"] == -1 for card in listed) == 4
+        problem = log.wait_line(f"card {cluster.cards[8].serial} joined after 8 others")
+        assert json.loads(problem)["level"] == "error"
         cluster.wait_active(first_eight)
 
         assert len(query(cluster, "cards", "limit", "10")["surplus_serials"]) == 2

@@ -45,8 +45,8 @@ class FleetFixture:
         self.hosts.append(host)
         return host
 
-    def config(self, node: str, **keys: Any) -> Path:
-        files = self.authority.issue(Role.AGENT, node)
+    def config(self, node: str, *, certificate_of: str = "", **keys: Any) -> Path:
+        files = self.authority.issue(Role.AGENT, certificate_of or node)
         hosts = ",".join(host.api for host in self.hosts)
         keys = {"address": self.net.host(1), **key_paths(files), **keys}
         return write_config(self.base / node, node, hosts, **keys)
@@ -144,6 +144,13 @@ async def test_adopted_shard_is_restarted_after_liveness_failure(
                 fleet_pb2.GetLogsRequest(node_id="gpu-1", source=restarted.shard_id), timeout=SECONDS
             )
             assert any("POST /drain" in line for line in logs.lines)
+
+
+async def test_certificate_name_mismatch_fails_at_startup(fleet: FleetFixture, leader: FleetHost) -> None:
+    wrong = fleet.config("gpu-2", certificate_of="gpu-1")
+    with fleet.agent(wrong) as agent:
+        assert agent.wait_exit(SECONDS) == 2
+        assert "is not the certificate's name, 'gpu-1'" in agent.tail()
 
 
 async def test_leader_from_another_ca_is_rejected(
