@@ -191,6 +191,24 @@ def test_loads_behind_a_full_batch_preempt_nothing(testbed: EmulatedTestbed, mis
 
 
 @pytest.mark.gate
+def test_hit_that_waits_for_blocks_keeps_its_turn(testbed: EmulatedTestbed) -> None:
+    # Beside the first request, the device holds the third request, but not the second one's long reply.
+    flags = {**ONE_AT_A_TIME, "max_model_len": 1024}
+    engine = testbed.engine(DENSE, blocks=36, flags=flags, gpu=Gpu(checks=False), options=ALWAYS_LOAD)
+    prompts = [testbed.tokens(CHUNK + 1) for _ in range(3)]
+    for prompt in prompts:
+        engine.complete(prompt)
+    testbed.evict(engine)
+    with busy(testbed, engine):
+        hits = engine.stats().metrics["akv_hit_blocks"]
+        requests = [engine.submit(prompt, reply) for prompt, reply in zip(prompts, (1, 700, 1), strict=True)]
+        testbed.step_until(engine, lambda: engine.stats().metrics["akv_hit_blocks"] >= hits + 3, "the hits")
+    replies = engine.take_replies()
+    assert [reply.request_id for reply in replies] == requests
+    assert [reply.cached_tokens for reply in replies] == [CHUNK] * 3
+
+
+@pytest.mark.gate
 def test_hits_with_a_place_in_the_batch_reserve_nothing_for_their_replies(testbed: EmulatedTestbed) -> None:
     # The device holds three prompts with room to grow, but only one reply of `max_tokens`.
     engine = testbed.engine(DENSE, blocks=46, flags={"max_model_len": 1024}, gpu=SLOW_STEPS)
