@@ -167,7 +167,7 @@ properties: ## The unit tests, with fresh random examples for the property tests
 	@tools/setup plots
 	@$(BIN)/python -m pytest -q -n $(JOBS) --hypothesis-profile search tests/unit
 
-test-engines: ## The suites of the engines on CPU (VLLM=VERSION|latest tries another release, also in a single suite)
+test-engines: ## The suites of the engines on CPU (VLLM=VERSION|latest tries a newer release, also in a single suite)
 	@tools/run-targets $(ENGINE_SUITES)
 
 test-chart: setup ## Lint the Helm chart and check what it renders
