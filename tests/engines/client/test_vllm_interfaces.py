@@ -10,12 +10,4 @@ from tests.support.procs import python_module
 
 @pytest.mark.gate
 def test_connector_fits_the_installed_vllm() -> None:
-    check = subprocess.run(
-        python_module("tools.check_vllm"),
-        cwd=REPO_ROOT,
-        capture_output=True,
-        text=True,
-        timeout=1200,
-        check=False,
-    )
-    assert check.returncode == 0, check.stdout + check.stderr
+    subprocess.run(python_module("tools.check_vllm"), cwd=REPO_ROOT, timeout=1200, check=True)

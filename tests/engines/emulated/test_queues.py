@@ -201,7 +201,10 @@ def test_hit_that_waits_for_blocks_keeps_its_turn(testbed: EmulatedTestbed) -> N
     testbed.evict(engine)
     with busy(testbed, engine):
         hits = engine.stats().metrics["akv_hit_blocks"]
-        requests = [engine.submit(prompt, reply) for prompt, reply in zip(prompts, (1, 700, 1), strict=True)]
+        requests = [
+            engine.submit(prompt, max_tokens=length)
+            for prompt, length in zip(prompts, (1, 700, 1), strict=True)
+        ]
         testbed.step_until(engine, lambda: engine.stats().metrics["akv_hit_blocks"] >= hits + 3, "the hits")
     replies = engine.take_replies()
     assert [reply.request_id for reply in replies] == requests

@@ -16,14 +16,20 @@ SLOW_TIERS = ("tests/e2e", "tests/engines", "tests/cuda", "tests/fallback")
 pytestmark = pytest.mark.programs("make")
 
 
-def commands(target: str) -> list[list[str]]:
-    """Return the words of each command that `make TARGET` would run."""
+def run_make(*arguments: str) -> subprocess.CompletedProcess[str]:
     # An enclosing make passes its command line's variables, such as SUITES, through the environment.
     environment = {"PATH": os.environ["PATH"]}
-    output = subprocess.check_output(
-        ["make", "--dry-run", target], cwd=REPO_ROOT, env=environment, text=True, timeout=60
+    command = ["make", *arguments]
+    return subprocess.run(
+        command, cwd=REPO_ROOT, env=environment, capture_output=True, text=True, timeout=60, check=False
     )
-    return [line.split() for line in output.replace("\\\n", " ").splitlines()]
+
+
+def commands(target: str) -> list[list[str]]:
+    """Return the words of each command that `make TARGET` would run."""
+    result = run_make("--dry-run", target)
+    assert result.returncode == 0, result.stderr
+    return [line.split() for line in result.stdout.replace("\\\n", " ").splitlines()]
 
 
 def suites() -> list[str]:
@@ -58,15 +64,7 @@ def test_manual_lists_each_suite() -> None:
 
 @pytest.mark.parametrize(("names", "message"), [("tset-server", "No rule"), ("", "at least one")])
 def test_misspelt_or_missing_suite_fails(names: str, message: str) -> None:
-    result = subprocess.run(
-        ["make", "check", f"SUITES={names}"],
-        cwd=REPO_ROOT,
-        env={"PATH": os.environ["PATH"]},
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-    )
+    result = run_make("check", f"SUITES={names}")
     assert result.returncode != 0
     assert message in result.stderr
 
