@@ -9,7 +9,7 @@ MAKEFLAGS += --no-print-directory
 ENGINE_SUITES := test-emulated test-vllm test-releases test-gpu-runner test-sglang
 ALL_SUITES := test-server test-dataplane test-cluster test-simulation test-faults test-fleet test-deploy \
   $(ENGINE_SUITES) test-cuda test-fallback test-upgrade asan client-asan tsan tidy fuzz properties
-# The command line may override this list. It is not declared phony, so that make refuses a misspelt name.
+# The command line may override SUITES. Only ALL_SUITES is declared phony, so that make refuses a misspelt name.
 SUITES := $(ALL_SUITES)
 
 .PHONY: $(ALL_SUITES) help setup setup-run demo demo-vllm lint docs fmt native-tests test test-gate check
@@ -74,7 +74,7 @@ native-tests: setup ## C++ tests
 test: lint native-tests ## Lint, native, unit, simulation and integration tests
 	@$(PYTEST) -n $(TEST_WORKERS) -x tests/simulation tests/unit tests/integration
 
-test-gate: ## The slow tests that CI runs: the three promises on each route that users take
+test-gate: ## The slow tests that CI runs, which guard akv's three promises
 	@tools/setup e2e
 	@tools/setup-engines --all
 	@$(PYTEST) -n $(TEST_WORKERS) --timeout 1800 -m gate tests/e2e tests/engines
