@@ -17,6 +17,7 @@ from akv_client.vllm.stores import Stores
 from vllm.config import VllmConfig
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading_connector import OffloadingConnector
 from vllm.v1.core.sched.scheduler import Scheduler
+from vllm.v1.core.single_type_kv_cache_manager import FullAttentionManager
 from vllm.v1.request import Request
 
 from bench.vllm.emulated.worker import Worker
@@ -90,6 +91,17 @@ def spread_over_two_nodes(second_socket: str) -> None:
         original(worker, config, rank, *args)
 
     wrap(Worker, "__init__", create)
+
+
+def use_unknown_manager(is_cacheable: bool) -> None:
+    """Manage full attention with a subclass of vLLM's manager, as a plugin or a later release might."""
+
+    class PluginManager(FullAttentionManager):
+        @classmethod
+        def prefix_cacheable(cls, config: object) -> bool:
+            return is_cacheable
+
+    patch.object(FullAttentionManager, "layer_config", PluginManager.layer_config).start()
 
 
 def log_lines_per_step() -> None:

@@ -6,7 +6,7 @@ releases is accessed as an attribute of its module, so that the imports succeed 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
@@ -26,6 +26,7 @@ from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.kv_cache_interface import KVCacheConfig, KVCacheSpec
 from vllm.v1.request import Request
 
+from akv_client.vllm.chunks.cache_classes import MANAGERS, OMITTED_MANAGERS, OMITTED_SPECS, SPECS
 from akv_client.vllm.chunks.geometry import Group, Kind
 from akv_client.vllm.interfaces import find_complete_release, find_release
 from akv_client.vllm.staging.copier import Pages
@@ -95,51 +96,48 @@ def exceeded_limits(config: VllmConfig, kv_config: KVCacheConfig) -> Iterator[Li
 # The KV cache
 
 
+def unknown_caches(kv_config: KVCacheConfig) -> Iterator[type]:
+    """Yield the manager or spec classes for which akv does not know what a request needs to resume."""
+    module = kv_cache_interface if RELEASE < 35 else managers
+    known: Collection[str]
+    for number, group in enumerate(kv_config.kv_cache_groups):
+        if RELEASE < 35:
+            classes = {type(spec) for spec in (_first_spec(group), *layer_specs(kv_config, number).values())}
+            known = SPECS if _is_cacheable(group) else OMITTED_SPECS
+        else:
+            classes = {group.manager_cls}
+            known = MANAGERS if _is_cacheable(group) else OMITTED_MANAGERS
+        yield from (cls for cls in classes if cls.__module__ != module.__name__ or cls.__name__ not in known)
+
+
 def cache_groups(config: VllmConfig, kv_config: KVCacheConfig) -> dict[int, Group]:
-    """Return the KV cache groups that a restore must fill, by id.
-
-    Groups that are not prefix-cacheable are omitted, because vLLM rebuilds them after any hit.
-    """
+    """Return the KV cache groups that a restore must fill, by id. There must be no `unknown_caches`."""
     context_size = config.parallel_config.decode_context_parallel_size
-    groups = (
-        _describe_spec(group) if RELEASE < 35 else _describe_group(group, context_size)
-        for group in kv_config.kv_cache_groups
-    )
-    return {number: group for number, group in enumerate(groups) if group}
+    return {
+        number: _describe_spec(_first_spec(group)) if RELEASE < 35 else _describe_group(group, context_size)
+        for number, group in enumerate(kv_config.kv_cache_groups)
+        if _is_cacheable(group)
+    }
 
 
-def _describe_group(group: kv_cache_interface.KVCacheGroup, context_size: int) -> Group | None:
-    if not group.prefix_cacheable:
-        return None
+def _is_cacheable(group: Any) -> bool:
+    return bool(getattr(_first_spec(group) if RELEASE < 35 else group, "prefix_cacheable", True))
+
+
+def _describe_group(group: kv_cache_interface.KVCacheGroup, context_size: int) -> Group:
     tokens = kv_cache_utils.resolve_dcp_kv_block_size(group, context_size)
-    if issubclass(group.manager_cls, managers.FullAttentionManager):
-        return Group(tokens)
-    if issubclass(group.manager_cls, managers.SlidingWindowManager):
-        return Group(tokens, Kind.SLIDING, group.sliding_window_reach)
+    kind = MANAGERS[group.manager_cls.__name__]
     if isinstance(params := group.manager_config.params, managers.ChunkedLocalAttentionManager.Params):
-        return Group(tokens, Kind.LOCAL, params.attention_chunk_size)
-    if issubclass(group.manager_cls, managers.MambaManager):
-        return Group(tokens, Kind.STATE)
-    raise NotImplementedError(f"akv does not know the KV cache of a {group.manager_cls.__name__}")
+        return Group(tokens, kind, params.attention_chunk_size)
+    return Group(tokens, kind, group.sliding_window_reach if kind is Kind.SLIDING else 0)
 
 
-def _describe_spec(group: Any) -> Group | None:
-    """Describe a group in releases before 0.35, where the class of its spec determines the `Kind`."""
-    spec = _first_spec(group)
-    if not getattr(spec, "prefix_cacheable", True):
-        return None
-    classes = {cls.__name__ for cls in type(spec).__mro__}
-    if "MambaSpec" in classes:
-        return Group(spec.block_size, Kind.STATE)
-    tokens = spec.block_size
-    if "FullAttentionSpec" in classes:
-        return Group(tokens)
-    if "SlidingWindowSpec" in classes:
+def _describe_spec(spec: Any) -> Group:
+    kind = SPECS[type(spec).__name__]
+    if kind is Kind.SLIDING:
         reach = spec.sliding_window - 1 + getattr(spec, "extra_retained_tokens", 0)
-        return Group(tokens, Kind.SLIDING, reach)
-    if "ChunkedLocalAttentionSpec" in classes:
-        return Group(tokens, Kind.LOCAL, spec.attention_chunk_size)
-    raise NotImplementedError(f"akv does not know the KV cache of a {type(spec).__name__}")
+        return Group(spec.block_size, kind, reach)
+    return Group(spec.block_size, kind, spec.attention_chunk_size if kind is Kind.LOCAL else 0)
 
 
 def _first_spec(group: Any) -> Any:

@@ -48,7 +48,7 @@ def check_supported(config: VllmConfig, kv_config: KVCacheConfig) -> None:
         raise UnsupportedError("HiSparse", "use vLLM's own OffloadingConnector with it")
     if current_platform.device_type not in ("cuda", "cpu"):  # PyTorch calls ROCm "cuda" too.
         raise UnsupportedError(f"the {current_platform.device_name} platform", "use NVIDIA or AMD GPUs")
-    _check_model(config)
+    _check_model(config, kv_config)
     _refuse_limits(compat.exceeded_limits(config, kv_config))
     if compat.drops_states(config, kv_config):
         fix = "add --enable-prefix-caching, and before vLLM 0.35 also --mamba-cache-mode align"
@@ -73,7 +73,7 @@ def _refuse_limits(limits: Iterable[compat.Limit]) -> None:
         raise UnsupportedError(f"{feature} on vLLM {build}", f"use vLLM 0.{since} or newer, or {fix}")
 
 
-def _check_model(config: VllmConfig) -> None:
+def _check_model(config: VllmConfig, kv_config: KVCacheConfig) -> None:
     """Refuse a model whose requests cannot resume from the KV of another request with the same prefix."""
     model = config.model_config
     fix = "run this model without a connector"
@@ -87,6 +87,8 @@ def _check_model(config: VllmConfig) -> None:
         raise UnsupportedError("a sliding window that covers only the reply", fix)
     if model.pooler_config and not model.is_prefix_caching_supported:
         raise UnsupportedError("pooling that needs every token's output", fix)
+    for cls in compat.unknown_caches(kv_config):
+        raise UnsupportedError(f"a KV cache of the class {cls.__module__}.{cls.__name__}", fix)
 
 
 def find_siblings() -> Siblings:

@@ -59,9 +59,6 @@ class AkvWorker:
         self._tensor_ranks: int = config.parallel_config.tensor_parallel_size
         self._shard = find_shard(config, kv_config)
         groups = compat.cache_groups(config, kv_config)
-        # vLLM can keep the prefix before a failed block only if the model has one KV cache group, and only
-        # full attention can resume from an arbitrary block. For other models, a load fails as a whole.
-        self._fails_by_block = len(kv_config.kv_cache_groups) == 1 and not groups[0].is_trailing
         pages = {number: find_pages(kv_config, number, kv_caches) for number in groups}
         block_bytes = {number: sum(piece.size for piece in pages[number]) for number in groups}
         chunk_tokens = choose_chunk_tokens(groups, block_bytes, options.chunk_tokens)
@@ -166,7 +163,7 @@ class AkvWorker:
             self._broadcasts.pop(load.job.number, None)
             self._end(load.job.number, succeeded=load.result.result())
             ended.add(load.job.request_id)
-            if self._fails_by_block:
+            if load.job.geometry.is_divisible:
                 self._invalid_blocks.update(load.invalid_blocks)
             elif not load.result.result():
                 failed.add(load.job.request_id)

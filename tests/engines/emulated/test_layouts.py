@@ -51,6 +51,13 @@ def test_pipeline_stages_restore_their_own_layers(testbed: EmulatedTestbed, layo
     testbed.assert_clean(engine)
 
 
+@pytest.mark.parametrize("is_cacheable", [True, False])
+def test_subclass_of_a_known_manager_is_refused(testbed: EmulatedTestbed, is_cacheable: bool) -> None:
+    setup = "tests.support.emulated_hooks:use_unknown_manager"
+    with pytest.raises(ValueError, match=r"akv does not support a KV cache of the class \S+PluginManager"):
+        testbed.engine(LAYOUTS["window"], setup=setup, setup_args=(is_cacheable,))
+
+
 def test_mla_blocks_are_written_and_read_once_for_all_ranks(testbed: EmulatedTestbed) -> None:
     layout = LAYOUTS["mla"]
     engine = testbed.engine(layout, ranks=2)

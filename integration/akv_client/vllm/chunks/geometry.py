@@ -119,16 +119,36 @@ class Geometry:
         chunk_tokens: The distance between the ends of chunks. It is a multiple of every group's block size.
         slices: For each group, the slices that a lookup checks: those of the ranks on the scheduler's node
             that have a layer of the group. In a pipeline that spans nodes, a group may have no such slice.
+        omits_groups: True if vLLM also has groups that are not stored, such as ring buffers. A request can
+            resume without their content at a chunk boundary, but not at every position.
     """
 
     groups: Mapping[int, Group]
     chunk_tokens: int
     slices: Mapping[int, Sequence[int]]
+    omits_groups: bool = False
 
     @property
     def needs_checkpoints(self) -> bool:
         """True if any group has a window or a recurrent state, and so can resume only at a checkpoint."""
         return any(group.is_trailing for group in self.groups.values())
+
+    @property
+    def resumes_anywhere(self) -> bool:
+        """True if a request can resume at any token of a restored prefix."""
+        return not self.needs_checkpoints and not self.omits_groups
+
+    @property
+    def is_divisible(self) -> bool:
+        """True if vLLM keeps the blocks that precede a load's first missing block, and resumes after them."""
+        return len(self.groups) == 1 and self.resumes_anywhere
+
+    def hit_limit(self, tokens: int) -> int:
+        """Return the last position at which the hit of a request of this length may end.
+
+        vLLM always computes the last token. After a hit of the whole prompt, it resumes one token earlier.
+        """
+        return round_down(tokens if self.resumes_anywhere else tokens - 1, self.chunk_tokens)
 
     def prefix(self, start: int, end: int) -> list[Span]:
         """Return the spans of the full-attention groups that cover the tokens from `start` to `end`."""

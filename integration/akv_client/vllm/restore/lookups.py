@@ -22,7 +22,6 @@ from vllm.v1.request import Request
 from akv_client.restore.rule import Verdict
 from akv_client.transfer.block_store import BlockStore
 from akv_client.values import LoadMiss
-from akv_client.vllm.chunks.geometry import round_down
 from akv_client.vllm.chunks.lookup import Found, Prompt, look_up, look_up_again
 from akv_client.vllm.request_keys import RequestKeys
 from akv_client.vllm.restore.admission import DeviceAdmission
@@ -233,7 +232,7 @@ class Lookups:
     def _is_stale(self, search: Search) -> bool:
         if search.fresh_until is None or search.fresh_until >= self._step_started_at:
             return False
-        last = round_down(self._limit(search), self._geometry.chunk_tokens)
+        last = self._geometry.hit_limit(search.request.num_tokens)
         is_complete = max(search.on_device, search.found.hit) >= last
         return not is_complete and search.request.request_id not in self._first_lookups
 
@@ -277,10 +276,7 @@ class Lookups:
     def _has_chunks(self, search: Search) -> bool:
         return bool(search.keys and search.keys.hashes())
 
-    def _limit(self, search: Search) -> int:
-        # vLLM always computes the last token, so a hybrid model needs a checkpoint before that token.
-        return int(search.request.num_tokens - self._geometry.needs_checkpoints)
-
     def _prompt(self, search: Search) -> Prompt:
         assert search.keys is not None
-        return Prompt(search.keys.hashes()[:], self._limit(search), search.found)
+        limit = self._geometry.hit_limit(search.request.num_tokens)
+        return Prompt(search.keys.hashes()[:], limit, search.found)

@@ -128,7 +128,6 @@ class Restores:
         self._block_bytes = block_bytes
         self._numbers = numbers
         self._divides_loads = divides_loads
-        self._is_divisible = len(kv_config.kv_cache_groups) == 1 and not geometry.needs_checkpoints
         usable_blocks = kv_config.num_blocks - 1  # vLLM reserves one block as the null block.
         self._device = DeviceAdmission(geometry, usable_blocks, compat.block_limits(config, kv_config))
         self._occupancy = Occupancy(config, self._device, pool)
@@ -347,10 +346,10 @@ class Restores:
         """
         search = self.searches[request.request_id]
         span = range(search.on_device, search.on_device + tokens)
-        # vLLM may accept fewer tokens than were offered. A hybrid model has no checkpoint at that position,
-        # so the job gets no extents. The workers then report a failure, and vLLM recomputes the hit.
+        # vLLM may accept fewer tokens than were offered. If the request cannot resume at that position, the
+        # job gets no extents. The workers then report a failure, and vLLM recomputes the hit.
         found = search.found
-        is_possible = span.stop in (found.hit, found.own_hit) or not self._geometry.needs_checkpoints
+        is_possible = self._can_resume(found, span.stop)
         parts = self._describe_hit(search, span)
         spans = [each for part in parts for each in self._spans(part.span, span)] if is_possible else []
         extents = [self._destination(each, tables, span) for each in spans]
@@ -373,6 +372,11 @@ class Restores:
         if not request.is_finished():  # vLLM may allocate for a request that was aborted meanwhile.
             self._planner.start_load(request.request_id, *parts)
 
+    def _can_resume(self, found: Found, position: int) -> bool:
+        if self._geometry.needs_checkpoints:
+            return position in (found.hit, found.own_hit)
+        return self._geometry.resumes_anywhere or position % self._geometry.chunk_tokens == 0
+
     def record_wait(self, request: Request) -> None:
         """Record that a request waits for a load, which may belong to another connector."""
         if self._planner.state(request.request_id) is not State.LOADING:
@@ -391,7 +395,7 @@ class Restores:
         def describe(card: int, part: range) -> CardHit:
             spans = self._spans(part, span)
             size = sum(self._geometry.block_count(each) * self._block_bytes[each.group] for each in spans)
-            return CardHit(card, max(size, 1), part, self._is_divisible)
+            return CardHit(card, max(size, 1), part, self._geometry.is_divisible)
 
         parts = ((found.own_card, span[:own_tokens]), (found.card, span[own_tokens:]))
         return [describe(card, part) for card, part in parts if part]
@@ -460,7 +464,7 @@ class Restores:
         if self._is_awaited(load):
             self._planner.cancel_load(load.job.request_id)
             load.search.give_up(load.span, reason)
-            if load.job.own_card and not self._is_divisible:
+            if load.job.own_card and not self._geometry.is_divisible:
                 self._fallbacks.add(load.job.request_id)
             load.search.loaded = 0
             self._abandoned[load.job.request_id] = load.search.request

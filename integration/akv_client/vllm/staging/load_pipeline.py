@@ -192,9 +192,7 @@ class LoadPipeline:
         load.result.set_result(bool(load.job.extents) and not missing)
 
     def _count_failure(self, load: Load, missing: list[Batch]) -> None:
-        # With a single full-attention group, vLLM uses the blocks before the first missing block. For any
-        # other model, vLLM discards the whole load.
-        is_divisible = len(load.job.geometry.groups) == 1 and not load.job.geometry.needs_checkpoints
+        is_divisible = load.job.geometry.is_divisible
         unused = load.batches[load.batches.index(missing[0]) :] if is_divisible else load.batches
         self._store.stats.record("load_unused_bytes", sum(load.arrived.get(batch, 0) for batch in unused))
         if not load.is_cancelled:

@@ -36,6 +36,18 @@ def test_chunk_is_doubled_while_its_values_stay_small(
     assert choose_chunk_tokens(dict(enumerate(groups)), dict.fromkeys(range(2), block_bytes)) == tokens
 
 
+@pytest.mark.parametrize(
+    ("groups", "omits_groups", "limits"),
+    [([FULL], False, [64, 128, 128]), ([FULL], True, [64, 64, 128]), ([FULL, STATE], False, [64, 64, 128])],
+    ids=["dense", "ring", "recurrent"],
+)
+def test_hit_covers_a_whole_prompt_only_if_the_model_can_resume_at_its_last_token(
+    groups: list[Group], omits_groups: bool, limits: list[int]
+) -> None:
+    geometry = Geometry(dict(enumerate(groups)), 64, {}, omits_groups)
+    assert [geometry.hit_limit(tokens) for tokens in (127, 128, 129)] == limits
+
+
 def test_prefix_covers_whole_chunks_of_full_attention() -> None:
     assert MIXED.prefix(80, 130) == [Span(0, 64, 192)]
     assert MIXED.prefix(80, 80) == []
