@@ -187,6 +187,7 @@ def _report(evidence: Evidence, verdicts: Mapping[str, Verdict]) -> dict[str, ob
             for replica in evidence.replicas
         ],
         "prompts": [_describe_case(case) for case in evidence.cases],
+        "boundary_prompts": [_describe_case(case) for case in evidence.boundaries],
         "stress_prompts": [_describe_case(case) for case in evidence.stress or ()],
     }
 

@@ -146,6 +146,9 @@ class Evidence:
         error: The message of the failed request that aborted the measurements, if any.
         interrupted: True if the user interrupted the measurements.
         workers: The most recent description of each server's workers, by server name.
+        boundaries: The cases whose prompts end exactly at a chunk boundary. A hit may then cover the last
+            token, which the engine computes nevertheless. Only the outputs of these cases are checked,
+            because a hybrid model may have no checkpoint before that token.
     """
 
     replicas: list[Replica]
@@ -154,3 +157,4 @@ class Evidence:
     error: str | None = None
     interrupted: bool = False
     workers: dict[str, list[WorkerInfo]] = field(default_factory=dict)
+    boundaries: list[Case] = field(default_factory=list)

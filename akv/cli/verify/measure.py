@@ -192,10 +192,14 @@ class _Session:
     async def run(self) -> None:
         for length in self._lengths:
             await self._test_length(length)
+        storing = {
+            server: engine for server, engine in self._engines.items() if engine.loads and engine.stores
+        }
+        for server, engine in storing.items():
+            await self._test_boundary(server, engine)
         if self._evidence.stress is not None:
-            for server, engine in self._engines.items():
-                if engine.loads and engine.stores:
-                    self._evidence.stress += await self._flood(server, engine)
+            for server, engine in storing.items():
+                self._evidence.stress += await self._flood(server, engine)
 
     def _show(self, trial: _Trial, activity: str) -> None:
         done = sum(case.tokens for case in self._evidence.cases)
@@ -233,6 +237,18 @@ class _Session:
         if trial.case.tokens == self._lengths[0]:
             await trial.sample_variation()
         self._evidence.cases.append(trial.case)
+
+    async def _test_boundary(self, server: Server, engine: EngineInfo) -> None:
+        length = self._lengths[0] // engine.block_tokens * engine.block_tokens
+        trial = _Trial(server, engine, make_prompt(length, engine.vocabulary, seed=-1))
+        self._show(trial, "testing a prompt that ends at a chunk boundary")
+        await trial.prefill()
+        await trial.resume()
+        await trial.wait_for_stores()
+        await trial.restore()
+        if Comparison([*self._evidence.cases, trial.case]).difference(trial.case).is_excessive:
+            await trial.confirm()
+        self._evidence.boundaries.append(trial.case)
 
     async def _flood(self, server: Server, engine: EngineInfo) -> list[Case]:
         length = self._lengths[len(self._lengths) // 2]

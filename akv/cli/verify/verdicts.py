@@ -94,9 +94,10 @@ def judge(evidence: Evidence) -> dict[str, Verdict]:
         After a failed request or an interruption, only "connection" and "fingerprints" can be PASSED, and no
         verdict is a WARNING.
     """
+    compared = evidence.cases + evidence.boundaries
     measured = {
         "source": _check_source(evidence.cases),
-        "outputs": _check_outputs(evidence.cases, Comparison(evidence.cases)),
+        "outputs": _check_outputs(compared, Comparison(compared)),
         "sharing": _check_sharing(evidence),
         "speed": _suggest_cpu_tier(_check_speed(evidence.cases), evidence),
         "stress": _check_stress(evidence),

@@ -33,6 +33,8 @@ def test_healthy_server_passes_under_stress(engine: VllmServer, tmp_path: Path) 
     report = (tmp_path / "report.json").read_text()
     assert "127.0.0.1" not in report
     statuses = {name: check["status"] for name, check in json.loads(report)["checks"].items()}
+    [boundary] = json.loads(report)["boundary_prompts"]
+    assert boundary["restored"][0]["cached_tokens"]["cards"] >= boundary["tokens"] - 1
     del statuses["speed"]
     assert statuses == {
         **dict.fromkeys(("connection", "source", "outputs", "stress"), "passed"),

@@ -90,6 +90,18 @@ def test_interrupted_test_keeps_its_findings_but_passes_no_measurement() -> None
     assert_failed(results["outputs"], "corrupted")
 
 
+@pytest.mark.parametrize(
+    ("restore", "outputs"),
+    [(run(2, cards=WHOLE), Status.FAILED), (run(), Status.PASSED)],
+    ids=["wrong", "miss"],
+)
+def test_prompt_at_a_chunk_boundary_needs_the_right_output_but_no_hit(restore: Run, outputs: Status) -> None:
+    boundary = replace(healthy(), tokens=WHOLE, restored=[restore])
+    results = judge(Evidence([Replica("one", "model", run().report)], [healthy()], boundaries=[boundary]))
+    assert results["outputs"].status is outputs
+    assert passed(results) >= {"source", "speed"}
+
+
 def test_unfinished_test_keeps_only_its_failures() -> None:
     results = verdicts(replace(healthy(), restored=[run(2, cards=WHOLE)]), error="HTTP 500")
     assert not passed(results)
