@@ -8,7 +8,7 @@ from concurrent.futures import Future
 
 from akv_client.connector_options import DEFAULT_CHUNK_TOKENS, VLLM_STAGING_BYTES
 from akv_client.transfer.block_store import BlockStore
-from akv_client.vllm.chunks.geometry import Geometry, Group, Span
+from akv_client.vllm.chunks.geometry import Geometry, Group, Slice, Span
 from akv_client.vllm.chunks.lookup import look_up
 from akv_client.vllm.staging.host_buffers import Buffers, plan_buffers
 from akv_client.vllm.staging.jobs import Extent, Job, LoadJob
@@ -18,7 +18,8 @@ from akv_client.vllm.staging.store_pipeline import StorePipeline
 from bench.results import require
 
 VALUE_BYTES = 10 << 20  # One rank's share of a chunk of Llama-70B, on eight GPUs.
-_GEOMETRY = Geometry({0: Group(DEFAULT_CHUNK_TOKENS)}, DEFAULT_CHUNK_TOKENS, {0: [0]})
+_SLICE = Slice(group=0)
+_GEOMETRY = Geometry({0: Group(DEFAULT_CHUNK_TOKENS)}, DEFAULT_CHUNK_TOKENS, {0: [_SLICE]})
 
 
 def split(memory: memoryview, size: int) -> list[memoryview]:
@@ -45,15 +46,15 @@ class Worker:
         noise = os.urandom(plan.size)
         for buffer in buffers:
             buffer[:] = noise
-        block_bytes = {0: VALUE_BYTES}
-        self._loads = LoadPipeline(Buffers(store, buffers[::2], _NoDevice(is_load=True), block_bytes, 0))
-        self._stores = StorePipeline(Buffers(store, buffers[1::2], _NoDevice(is_load=False), block_bytes, 0))
+        block_bytes = {_SLICE: VALUE_BYTES}
+        self._loads = LoadPipeline(Buffers(store, buffers[::2], _NoDevice(is_load=True), block_bytes))
+        self._stores = StorePipeline(Buffers(store, buffers[1::2], _NoDevice(is_load=False), block_bytes))
 
     def store(self) -> None:
         """Store a new prompt."""
         self._hashes = [os.urandom(32) for _ in range(self._values)]
         job = Job(0, "", _GEOMETRY, self._hashes, self._extents)
-        require(self._stores.start(job, _done()).result.result(), "a store failed")
+        require(self._stores.start(job, _done(), [_SLICE]).result.result(), "a store failed")
 
     def restore(self) -> None:
         """Look up and load the prompt that was stored last."""
@@ -74,7 +75,7 @@ class _NoDevice:
     def __init__(self, *, is_load: bool) -> None:
         self._is_load = is_load
 
-    def copy(self, group: int, blocks: Sequence[int], host: list[memoryview]) -> Future[None]:
+    def copy(self, kv_slice: Slice, blocks: Sequence[int], host: list[memoryview]) -> Future[None]:
         values = [value for piece in host for value in split(piece, VALUE_BYTES)]
         for block, value in zip(blocks, values, strict=True):
             require(not self._is_load or value[0] == block, "a block was wrong")

@@ -5,6 +5,7 @@ The null GPU computes no values, so these tests check start-up, hits and GPU mem
 
 from __future__ import annotations
 
+import json
 import random
 import re
 from collections.abc import Callable
@@ -180,6 +181,30 @@ def test_every_cache_of_a_quantized_model_is_stored_once_and_restored(
         values = tokens // 256 // gpu_count  # Each rank loads its share in one batch.
         is_padded = prompt_bytes // tokens * 256 % 4096 != 0
         assert_healthy(server, gpu_count, len(layer_bytes), copies_per_batch=values if is_padded else 1)
+
+
+def test_mla_is_stored_and_read_once_beside_a_sharded_draft(gateway: Path, tmp_path: Path) -> None:
+    draft = {
+        "method": "eagle3",
+        "model": str(write_checkpoint("eagle3-for-deepseek", tmp_path)),
+        "num_speculative_tokens": 1,
+        "draft_load_config": {"load_format": "dummy"},
+    }
+    flags = ("--tensor-parallel-size=2", "--max-num-seqs=4", f"--speculative-config={json.dumps(draft)}")
+    options = [*_ALWAYS_LOAD, "lookup_timeout=60", "io_timeout=60"]  # The byte counts must be exact.
+    tokens = _PROMPT_TOKENS - 5
+    latent_bytes = tokens * MODELS["deepseek-dense"]["num_hidden_layers"] * 2 * 576
+    draft_bytes = tokens * 2 * 2 * 128  # Each rank has one head.
+    prompt = new_prompt(_PROMPT_TOKENS)
+    checkpoint = write_checkpoint("deepseek-dense", tmp_path)
+    with NullGpuServer(checkpoint, gateway, tmp_path, *flags, options=options) as server:
+        server.wait_ready().complete(prompt, max_tokens=1)
+        server.drop_local_cache()
+        assert server.complete(prompt, max_tokens=1).cached_tokens == tokens
+        gpus = server.gpus()
+        assert [gpu.staged_bytes_to_host for gpu in gpus] == [latent_bytes + draft_bytes, draft_bytes]
+        assert [gpu.staged_bytes_to_device for gpu in gpus] == [latent_bytes // 2 + draft_bytes] * 2
+        assert_no_exception(server.read_log(), _FAULTS)
 
 
 def test_eight_ranks_of_mla_read_each_byte_once(gateway: Path, tmp_path: Path) -> None:

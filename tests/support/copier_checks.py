@@ -14,13 +14,14 @@ from unittest.mock import Mock, call, patch
 
 import torch
 from akv_client.identity.checksum import checksum_tensors
-from akv_client.vllm.chunks.geometry import Span
+from akv_client.vllm.chunks.geometry import Slice, Span
 from akv_client.vllm.staging.broadcaster import Broadcaster
 from akv_client.vllm.staging.copier import Copier, Pages, pin, record_fence, view_pages
 from akv_client.vllm.staging.jobs import SKIPPED, Batch
 from torch.cuda import _gpu_trace
 
 _BLOCKS = 7
+_SLICE = Slice(group=5)
 _CHOSEN = [6, 0, 3]
 _CPU = torch.device("cpu")
 _TIMEOUT = 60
@@ -71,10 +72,10 @@ def _stored_pages(layers: Sequence[Pages]) -> list[torch.Tensor]:
 def _copy(layers: Sequence[Pages], host: memoryview, *, to_device: bool) -> None:
     device = layers[0].tensor.device
     with closing(
-        Copier({5: view_pages(layers, _BLOCKS)}, device, host.nbytes + 3, to_device=to_device)
+        Copier({_SLICE: view_pages(layers, _BLOCKS)}, device, host.nbytes + 3, to_device=to_device)
     ) as copier:
         record_fence(device).result(_TIMEOUT)
-        copier.copy(5, _CHOSEN, host).result(_TIMEOUT)
+        copier.copy(_SLICE, _CHOSEN, host).result(_TIMEOUT)
 
 
 def _check_layout(layers: Sequence[Pages]) -> None:
@@ -94,10 +95,10 @@ def _check_layout(layers: Sequence[Pages]) -> None:
 
 def _check_copies_in_a_row(*, to_device: bool) -> None:
     """Check one copier with changing groups, blocks and pieces, so that it reuses its tensors."""
-    groups = {0: _separate(8, 64, 64), 1: _separate(136), 2: []}
+    groups = {Slice(0): _separate(8, 64, 64), Slice(1): _separate(136)}
     views = {number: view_pages(layers, _BLOCKS) for number, layers in groups.items()}
     with closing(Copier(views, _CPU, 3 * 136, to_device=to_device)) as copier:
-        for _, group, counts in product(range(3), (0, 1), ([3], [1, 2], [2, 1], [1])):
+        for _, group, counts in product(range(3), groups, ([3], [1, 2], [2, 1], [1])):
             blocks = torch.randperm(_BLOCKS)[: sum(counts)].tolist()
             host = [_storage(count * 136) for count in counts]
             pages = [_page(each, block) for block in blocks for each in groups[group]]
@@ -108,12 +109,12 @@ def _check_copies_in_a_row(*, to_device: bool) -> None:
 
 def _check_calls_per_copy(*, to_device: bool) -> None:
     """Count the calls of PyTorch, each of which releases the GIL."""
-    views = {0: view_pages(_separate(64, 64), _BLOCKS)}
+    views = {_SLICE: view_pages(_separate(64, 64), _BLOCKS)}
     host = [memoryview(bytearray(128)) for _ in _CHOSEN]
     with closing(Copier(views, _CPU, 3 * 128, to_device=to_device)) as copier:
-        copier._run(0, _CHOSEN, host)
+        copier._run(_SLICE, _CHOSEN, host)
         with torch.autograd.profiler.profile() as profile:
-            copier._run(0, [1, 2, 4], host)
+            copier._run(_SLICE, [1, 2, 4], host)
     calls = [event.name for event in profile.function_events if not event.cpu_parent]
     assert 0 < len(calls) <= 4, calls
 
@@ -137,8 +138,8 @@ def _check_broadcast(source: Sequence[Pages], receiver: Sequence[Pages]) -> None
     old_pages = [page.clone() for page in _stored_pages(receiver)]
     messages: list[torch.Tensor] = []
     for rank, layers in enumerate((source, receiver)):
-        broadcaster = Broadcaster({5: view_pages(layers, _BLOCKS)}, _CPU, 150, _Mailbox(rank, messages))
-        broadcaster.broadcast({Batch([Span(5, 0, 1)], [SKIPPED, *_CHOSEN]): 0})
+        broadcaster = Broadcaster({_SLICE: view_pages(layers, _BLOCKS)}, _CPU, 150, _Mailbox(rank, messages))
+        broadcaster.broadcast({Batch(_SLICE, [Span(5, 0, 1)], [SKIPPED, *_CHOSEN]): 0})
     assert all(map(torch.equal, _stored_pages(source), _stored_pages(receiver))), (
         "a broadcast has wrong bytes"
     )
@@ -224,11 +225,11 @@ def check_deterministic_mode() -> None:
     device = layers[0].tensor.device
     for to_device, is_on_at_start in product((False, True), repeat=2):
         _set_deterministic(is_on_at_start)
-        views = {0: view_pages(layers, _BLOCKS)}
+        views = {_SLICE: view_pages(layers, _BLOCKS)}
         with closing(Copier(views, device, host.nbytes, to_device=to_device)) as copier:
             _set_deterministic(True)
             torch.cuda.reset_peak_memory_stats()
-            copier.copy(0, _CHOSEN, host).result(_TIMEOUT)
+            copier.copy(_SLICE, _CHOSEN, host).result(_TIMEOUT)
             assert torch.cuda.max_memory_allocated() - torch.cuda.memory_allocated() < 0.01 * host.nbytes
     checksum_tensors([layers[0].tensor[:1001]])
 
@@ -236,13 +237,13 @@ def check_deterministic_mode() -> None:
 def check_broadcast_memory() -> None:
     """Check that neither end of a broadcast allocates a temporary for the pages, in either mode."""
     layers, host = _gpu_layers()
-    views = {0: view_pages(layers, _BLOCKS)}
+    views = {_SLICE: view_pages(layers, _BLOCKS)}
     for rank, is_deterministic in product((0, 1), (False, True)):
         _set_deterministic(is_deterministic)
         broadcaster = Broadcaster(views, layers[0].tensor.device, host.nbytes // 2, Mock(rank_in_group=rank))
         torch.cuda.reset_peak_memory_stats()
         before = torch.cuda.memory_allocated()
-        broadcaster.broadcast({Batch([Span(0, 0, 1)], _CHOSEN): 0})
+        broadcaster.broadcast({Batch(_SLICE, [Span(5, 0, 1)], _CHOSEN): 0})
         assert torch.cuda.max_memory_allocated() - before < 0.01 * host.nbytes
 
 
@@ -261,14 +262,14 @@ def check_waits() -> None:
     record_fence(device).result(_TIMEOUT)
     assert awaited == [model_stream.cuda_stream], "a fence did not wait for the model"
 
-    views = {0: view_pages(layers, _BLOCKS)}
+    views = {_SLICE: view_pages(layers, _BLOCKS)}
     for to_device in (False, True):
         with closing(Copier(views, device, host.nbytes, to_device=to_device)) as copier:
             awaited.clear()
-            copier.copy(0, _CHOSEN, host).result(_TIMEOUT)
+            copier.copy(_SLICE, _CHOSEN, host).result(_TIMEOUT)
             assert awaited == [copier._stream.cuda_stream], "a copy did not wait for its stream"
             awaited.clear()
-            assert copier.copy(0, _CHOSEN, host[:-1]).exception(_TIMEOUT)
+            assert copier.copy(_SLICE, _CHOSEN, host[:-1]).exception(_TIMEOUT)
             assert awaited == [copier._stream.cuda_stream], "a failed copy did not wait for its stream"
 
 

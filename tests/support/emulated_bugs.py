@@ -10,6 +10,7 @@ from typing import Any
 from unittest.mock import patch
 
 from akv_client.compat.hooks import wrap
+from akv_client.vllm.chunks.geometry import Slice
 from akv_client.vllm.messages import Step
 from akv_client.vllm.request_keys import RequestIdentifier
 from akv_client.vllm.scheduler import AkvScheduler
@@ -114,10 +115,10 @@ def flip_a_loaded_bit() -> None:
     run = EmulatedCopier._run
 
     def flip_and_run(
-        copier: EmulatedCopier, group: int, blocks: Sequence[int], host: list[memoryview]
+        copier: EmulatedCopier, kv_slice: Slice, blocks: Sequence[int], host: list[memoryview]
     ) -> None:
         host[-1][-1] ^= copier._to_device
-        run(copier, group, blocks, host)
+        run(copier, kv_slice, blocks, host)
 
     patch.object(EmulatedCopier, "_run", flip_and_run).start()
 

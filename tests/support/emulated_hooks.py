@@ -96,7 +96,7 @@ def spread_over_two_nodes(second_socket: str) -> None:
 def use_unknown_manager(is_cacheable: bool) -> None:
     """Manage full attention with a subclass of vLLM's manager, as a plugin or a later release might."""
 
-    class PluginManager(FullAttentionManager):
+    class PluginManager(FullAttentionManager):  # type: ignore[misc, unused-ignore]
         @classmethod
         def prefix_cacheable(cls, config: object) -> bool:
             return is_cacheable

@@ -8,7 +8,7 @@ from __future__ import annotations
 import hashlib
 import os
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
@@ -17,7 +17,7 @@ from typing import Any
 
 from akv_client.connector_options import ConnectorOptions
 from akv_client.transfer.block_store import BlockStore
-from akv_client.vllm.chunks.geometry import Geometry, Group, Kind, Span, round_up
+from akv_client.vllm.chunks.geometry import Geometry, Group, Kind, Slice, Span, round_up
 from akv_client.vllm.chunks.hashes import ChunkHashes
 from akv_client.vllm.chunks.lookup import Found, look_up
 from akv_client.vllm.staging.host_buffers import Buffers, Fence
@@ -34,11 +34,21 @@ CHUNK = 2 * BLOCK
 FULL = 0
 WINDOW = 1
 RANKS = (0, 1)
-DENSE = Geometry({FULL: Group(BLOCK)}, CHUNK, {FULL: RANKS})
+REPLICATED = -1  # In place of a rank, denotes KV that all ranks have.
+
+
+def rank_slice(group: int, rank: int) -> Slice:
+    return Slice(group) if rank == REPLICATED else Slice(group, shards=len(RANKS), shard=rank)
+
+
+def sharded_geometry(groups: Mapping[int, Group], ranks: Sequence[int] = RANKS) -> Geometry:
+    """Return a geometry whose lookups check the slices of `ranks`."""
+    return Geometry(groups, CHUNK, {group: [rank_slice(group, rank) for rank in ranks] for group in groups})
+
+
+DENSE = sharded_geometry({FULL: Group(BLOCK)})
 # The window size is chosen so that a sliding window begins inside a chunk.
-HYBRID = Geometry(
-    {FULL: Group(BLOCK), WINDOW: Group(BLOCK, Kind.SLIDING, 3 * BLOCK)}, CHUNK, {FULL: RANKS, WINDOW: RANKS}
-)
+HYBRID = sharded_geometry({FULL: Group(BLOCK), WINDOW: Group(BLOCK, Kind.SLIDING, 3 * BLOCK)})
 REACHED: Fence = Future()
 REACHED.set_result(None)
 
@@ -83,9 +93,9 @@ class Request:
         repeats, rest = divmod(self.block_bytes, BLOCK_BYTES)
         return [digest * repeats + digest[:rest] for digest in digests]
 
-    def save(self, store: BlockStore) -> None:
-        """Store the prompt on all ranks."""
-        for rank in sorted({rank for ranks in self.geometry.slices.values() for rank in ranks}):
+    def save(self, store: BlockStore, ranks: Sequence[int] = RANKS) -> None:
+        """Store the prompt on all `ranks`."""
+        for rank in ranks:
             assert succeeds(Worker(store, rank).save(self))
 
     def look_up(self, store: BlockStore, limit: int | None = None) -> Found:
@@ -93,7 +103,7 @@ class Request:
 
     def evict(self, store: BlockStore, chunk: Span, rank: int) -> None:
         """Remove one rank's slice of a chunk from the cards."""
-        key = self.geometry.key(self.hashes, chunk, rank)
+        key = self.geometry.key(self.hashes, chunk, rank_slice(chunk.group, rank))
         assert store.client.delete([key], timeout=DEFAULT_TIMEOUT) == [True]
 
 
@@ -120,7 +130,7 @@ class Copier:
         self._to_device = to_device
         self._thread = ThreadPoolExecutor(1)
 
-    def copy(self, group: int, blocks: Sequence[int], host: list[memoryview]) -> Future[None]:
+    def copy(self, kv_slice: Slice, blocks: Sequence[int], host: list[memoryview]) -> Future[None]:
         self.started.append(blocks)
         return self._thread.submit(self._run, blocks, host)
 
@@ -154,9 +164,9 @@ class Worker:
         size = chunks * round_up(CHUNK // BLOCK * block_bytes, BLOCK_BYTES)
         memory = store.client.allocate(2 * buffers * size).view
         views = [memory[start : start + size] for start in range(0, len(memory), size)]
-        by_group = dict.fromkeys((FULL, WINDOW), block_bytes)
-        self.load_buffers = Buffers(store, views[::2], self.to_device, by_group, rank)
-        self.store_buffers = Buffers(store, views[1::2], self.to_host, by_group, rank)
+        by_slice = {rank_slice(group, rank): block_bytes for group in (FULL, WINDOW)}
+        self.load_buffers = Buffers(store, views[::2], self.to_device, by_slice)
+        self.store_buffers = Buffers(store, views[1::2], self.to_host, by_slice)
         self.loads = LoadPipeline(self.load_buffers)
         self.stores = StorePipeline(self.store_buffers)
         self._rank = rank
@@ -175,7 +185,7 @@ class Worker:
         for span, blocks in extents:
             self.device.update(zip(blocks, request.kv(span, self._rank), strict=True))
         job = Job(0, request.text, request.geometry, request.hashes, extents, is_copy=is_copy)
-        return self.stores.start(job, fence)
+        return self.stores.start(job, fence, self.store_buffers.block_bytes)
 
     def load(
         self, request: Request, extents: list[Extent] | None = None, card: int = 0, fence: Fence = REACHED

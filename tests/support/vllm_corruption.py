@@ -14,9 +14,9 @@ _copy = Buffers.copy
 def _fill(is_affected: Callable[[Group, Span], bool], byte: int) -> None:
     groups: dict[int, Group] = {}
 
-    def divide(buffers: Buffers, job: Job, ranks: int) -> dict[Batch, int]:
+    def divide(buffers: Buffers, job: Job, rank: int, ranks: int) -> dict[Batch, int]:
         groups.update(job.geometry.groups)
-        return _divide(buffers, job, ranks)
+        return _divide(buffers, job, rank, ranks)
 
     async def copy(buffers: Buffers, batch: Batch, buffer: memoryview, after: Fence) -> bool:
         # Only loads are corrupted, because a store's copy from the device overwrites the buffer afterwards.

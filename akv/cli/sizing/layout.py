@@ -131,15 +131,16 @@ def plan_layout(model: Model, engine: Engine) -> Layout:
         interval_blocks = _divide_up(engine.checkpoint_interval, tokens)
         return Layout(tokens, unit, history_bytes // unit, checkpoint_bytes // unit, 1, interval_blocks)
 
-    ranks = _storing_ranks(model, engine)
-    token_bytes = {kind: ranks * _token_bytes(model, heads, engine) for kind, heads in model.heads.items()}
+    token_bytes = {kind: _token_bytes(model, heads, engine) for kind, heads in model.heads.items()}
     if model.layers.keys() == {Layer.FULL}:
         attention_bytes = model.layers[Layer.FULL] * token_bytes[Layer.FULL]
-        index_bytes = ranks * model.indexers * model.index_key_bytes
-        return dense_layout(engine, block_tokens, attention_bytes + index_bytes, ranks)
+        index_bytes = model.indexers * model.index_key_bytes
+        ranks = _storing_ranks(model, engine, Layer.FULL)
+        return dense_layout(engine, block_tokens, ranks * (attention_bytes + index_bytes), ranks)
     if model.state:
         # vLLM increases the block size until a layer's state fits into one attention page.
-        block_tokens *= _divide_up(_state_bytes(model.state, engine), block_tokens * token_bytes[Layer.FULL])
+        page_bytes = engine.tensor_parallel_size * block_tokens * token_bytes[Layer.FULL]
+        block_tokens *= _divide_up(_state_bytes(model.state, engine), page_bytes)
         token_bytes[Layer.STATE] = token_bytes[Layer.FULL]
     return _hybrid_layout(model, engine, block_tokens, token_bytes)
 
@@ -161,12 +162,12 @@ def _dense_chunk_tokens(engine: Engine, block_tokens: int, rank_block_bytes: int
     return choose_chunk_tokens({0: Group(block_tokens)}, {0: rank_block_bytes}, engine.chunk_tokens)
 
 
-def _storing_ranks(model: Model, engine: Engine) -> int:
-    """Return the number of ranks that store KV.
+def _storing_ranks(model: Model, engine: Engine, kind: Layer) -> int:
+    """Return the number of ranks that store the KV of a kind of layer.
 
-    If all ranks have identical KV, only one rank stores it. vLLM detects identical KV only with MLA.
+    If all ranks have identical KV, only one rank stores it. vLLM declares identical KV only for MLA.
     """
-    return 1 if model.compressed or (model.is_mla and not model.state) else engine.tensor_parallel_size
+    return 1 if model.is_mla and kind is not Layer.STATE else engine.tensor_parallel_size
 
 
 def _token_bytes(model: Model, heads: Heads, engine: Engine) -> int:
@@ -187,8 +188,8 @@ def _token_bytes(model: Model, heads: Heads, engine: Engine) -> int:
 def _hybrid_layout(model: Model, engine: Engine, shortest: int, token_bytes: dict[Layer, int]) -> Layout:
     """Return the layout of a model with windows or recurrent states.
 
-    `token_bytes` has the bytes per token of each kind of layer. `shortest` is the block size, in tokens, of
-    the kind with the most bytes per token.
+    `token_bytes` has one rank's bytes per token of each kind of layer. `shortest` is the block size, in
+    tokens, of the kind with the most bytes per token.
     """
     widest = max(token_bytes.values())
     # A layer with fewer bytes per token gets a longer block if that fills the page exactly, or else is
@@ -203,11 +204,12 @@ def _hybrid_layout(model: Model, engine: Engine, shortest: int, token_bytes: dic
     for number, (kind, layers) in enumerate(model.layers.items()):
         groups[number] = Group(blocks[kind], _KINDS[kind], model.window)
         largest_group = _divide_up(layers, _divide_up(layers, group_layers))
-        rank_bytes[number] = largest_group * page_bytes // _storing_ranks(model, engine)
+        rank_bytes[number] = largest_group * page_bytes
     block_tokens = choose_chunk_tokens(groups, rank_bytes, engine.chunk_tokens)
 
     def stored_bytes(kind: Layer, tokens: int) -> int:
-        return model.layers[kind] * _divide_up(tokens, blocks.get(kind, 1)) * page_bytes
+        pages = model.layers[kind] * _divide_up(tokens, blocks.get(kind, 1))
+        return _storing_ranks(model, engine, kind) * pages * page_bytes
 
     [trailing] = model.layers.keys() - {Layer.FULL}
     checkpoint_tokens = block_tokens if model.state else model.window

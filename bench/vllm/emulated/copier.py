@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 
 import torch
 from akv_client.identity.background import run_in_background
+from akv_client.vllm.chunks.geometry import Slice
 from akv_client.vllm.staging.copier import Copier, PageView
 from akv_client.vllm.staging.host_buffers import Fence
 from typing_extensions import override
@@ -38,7 +39,7 @@ class EmulatedCopier(Copier):
 
     def __init__(
         self,
-        views: Mapping[int, Sequence[PageView]],
+        views: Mapping[Slice, Sequence[PageView]],
         device: torch.device,
         scratch_bytes: int,
         *,
@@ -49,10 +50,10 @@ class EmulatedCopier(Copier):
         self._random = random.Random(f"{self.gpu.seed}/{Device.current.rank}/{to_device}")
 
     @override
-    def _run(self, group: int, blocks: Sequence[int], host: list[memoryview]) -> None:
+    def _run(self, kv_slice: Slice, blocks: Sequence[int], host: list[memoryview]) -> None:
         if self.gpu.checks:
             time.sleep(
                 self._random.choice([0, self._random.randint(0, self.gpu.copy_delay)]) * _SECONDS_PER_POLL
             )
-            super()._run(group, blocks, host)
+            super()._run(kv_slice, blocks, host)
         time.sleep(sum(map(len, host)) / self.gpu.copy_bytes_per_second)

@@ -201,16 +201,22 @@ def page_shape(tensor: torch.Tensor) -> object:
     return tensor.shape[1:]
 
 
-def equal_ranks(config: VllmConfig, kv_config: KVCacheConfig) -> int:
-    """Return the number of consecutive tensor parallel ranks that hold the same KV."""
-    if RELEASE < 31:  # There is no `kv_tp_replicas`, so detect only the main case: every layer uses MLA.
-        parallel = config.parallel_config
+def layer_shards(config: VllmConfig, spec: KVCacheSpec) -> int:
+    """Return the number of different shards that the tensor parallel ranks have of a layer's KV.
+
+    Consecutive ranks have the same shard. Unless vLLM declares otherwise, every rank has its own shard.
+    """
+    ranks: int = config.parallel_config.tensor_parallel_size
+    if RELEASE < 31:  # There is no `max_tp_shards`, so detect only the main case: every layer uses MLA.
         draft = config.speculative_config.draft_model_config if config.speculative_config else None
-        has_only_mla = all(
-            model.use_mla and not model.is_hybrid for model in (config.model_config, draft) if model
-        )
-        return int(parallel.tensor_parallel_size) if has_only_mla else 1
-    return int(kv_config.kv_tp_replicas)
+        models = filter(None, (config.model_config, draft))
+        return 1 if all(model.use_mla and not model.is_hybrid for model in models) else ranks
+    if config.parallel_config.decode_context_parallel_size > 1 and spec.dcp_sharded:
+        return ranks
+    if isinstance(spec, kv_cache_interface.MambaSpec) and spec.tp_replicated:
+        return 1
+    limit = spec.max_tp_shards if isinstance(spec, kv_cache_interface.AttentionSpec) else None
+    return limit if limit and ranks % limit == 0 else ranks
 
 
 def block_limits(config: VllmConfig, kv_config: KVCacheConfig) -> list[tuple[int, int]]:

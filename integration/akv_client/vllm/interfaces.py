@@ -41,6 +41,7 @@ ADDED_IN = {
     29: [
         "vllm.v1.kv_cache_layout:KVCacheLayout.LBHNC",
         f"{_KV_CACHE}:KVCacheConfig.kv_cache_layout",
+        f"{_KV_CACHE}:MambaSpec.tp_replicated",
         f"{_OUTPUT}:SchedulerOutput.kv_connector_block_state",
         f"{_OUTPUT}:KVConnectorBlockState.boundary_state_offloads",
         f"{_UTILS}:resolve_dcp_kv_block_size",
@@ -51,7 +52,7 @@ ADDED_IN = {
     ],
     31: [
         f"{_CONFIG}.num_prefill_lookahead_tokens",
-        f"{_KV_CACHE}:KVCacheConfig.kv_tp_replicas",
+        f"{_KV_CACHE}:AttentionSpec.max_tp_shards",
         f"{_UTILS}:to_event_extra_keys",
         "vllm.v1.core.sched.scheduler:Scheduler.kv_holding_waiting",
     ],

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+from collections import defaultdict
 from collections.abc import Mapping
 from typing import NamedTuple
 
@@ -18,47 +19,45 @@ from vllm.v1.kv_cache_interface import KVCacheConfig
 from akv_client.compat.builds import describe_build
 from akv_client.identity.keys import fingerprint
 from akv_client.vllm import compat
+from akv_client.vllm.chunks.geometry import Slice
 from akv_client.vllm.staging.copier import Pages
 
 _PER_RANK_FIELDS = ("num_kv_heads", "page_size_padded")
 
 
 class Shard(NamedTuple):
-    """A worker's share of the model and of its KV.
+    """A worker's share of the model.
 
     Attributes:
         number: The worker's index among the workers that report their weights.
         is_copy: True if this worker duplicates another worker with the same `number`. Duplicates exist when
             prefill context parallelism is used.
-        slice_index: Identifies this worker's share of each chunk. Ranks with identical KV share an index.
     """
 
     number: int
     is_copy: bool
-    slice_index: int
 
 
-def find_shard(config: VllmConfig, kv_config: KVCacheConfig) -> Shard:
+def find_shard(config: VllmConfig) -> Shard:
     """Return this worker's shard. Ranks are ordered by pipeline stage, context rank and tensor rank."""
     parallel = config.parallel_config
     rank = parallel.rank % parallel.world_size
     context_size = parallel.prefill_context_parallel_size
     outer_rank, tensor_rank = divmod(rank, parallel.tensor_parallel_size)
     stage, context_rank = divmod(outer_rank, context_size)
-    index = stage * parallel.tensor_parallel_size + tensor_rank
-    return Shard(index, context_rank > 0, index // compat.equal_ranks(config, kv_config))
+    return Shard(stage * parallel.tensor_parallel_size + tensor_rank, context_rank > 0)
 
 
-def can_broadcast(config: VllmConfig, kv_config: KVCacheConfig) -> bool:
-    """Return True if the tensor parallel ranks have identical KV, and can safely send it to each other."""
+def can_broadcast(config: VllmConfig) -> bool:
+    """Return True if there are several tensor parallel ranks, and they can safely send KV to each other."""
     parallel = config.parallel_config
-    has_identical_kv = compat.equal_ranks(config, kv_config) == parallel.tensor_parallel_size > 1
     # On ROCm, the model may never have used the communicator's large buffers, for which no memory is left.
     has_communicator = not current_platform.is_rocm() and not envs.VLLM_DISABLE_PYNCCL
     # These features replace communicators, or continue after a step that only some ranks have run.
     is_elastic = any(compat.settings(parallel, "enable_elastic_ep", "enable_fault_tolerance"))
     has_context_ranks = parallel.prefill_context_parallel_size > 1
-    return has_identical_kv and has_communicator and not is_elastic and not has_context_ranks
+    has_tensor_ranks = parallel.tensor_parallel_size > 1
+    return has_tensor_ranks and has_communicator and not is_elastic and not has_context_ranks
 
 
 def find_node(config: VllmConfig) -> str:
@@ -66,13 +65,19 @@ def find_node(config: VllmConfig) -> str:
     return f"{socket.gethostname()}/{config.parallel_config.node_rank}"
 
 
-def find_pages(kv_config: KVCacheConfig, group: int, kv_caches: Mapping[str, torch.Tensor]) -> list[Pages]:
-    """Locate the pages of a group's layers in this worker."""
-    return [
-        pages
-        for layer, spec in compat.layer_specs(kv_config, group).items()
-        for pages in compat.layer_pages(kv_caches[layer], spec, kv_config.num_blocks)
-    ]
+def find_pages(
+    config: VllmConfig, kv_config: KVCacheConfig, kv_caches: Mapping[str, torch.Tensor]
+) -> dict[Slice, list[Pages]]:
+    """Locate the pages of this worker's slices. A group has no slice if other stages have all its layers."""
+    ranks = config.parallel_config.tensor_parallel_size
+    stage, tensor_rank = divmod(find_shard(config).number, ranks)
+    pages: dict[Slice, list[Pages]] = defaultdict(list)
+    for group in compat.cache_groups(config, kv_config):
+        for layer, spec in compat.layer_specs(kv_config, group).items():
+            shards = compat.layer_shards(config, spec)
+            kv_slice = Slice(group, stage, shards, tensor_rank * shards // ranks)
+            pages[kv_slice] += compat.layer_pages(kv_caches[layer], spec, kv_config.num_blocks)
+    return dict(pages)
 
 
 def describe_worker(
@@ -91,10 +96,9 @@ def describe_worker(
 
     parallel = config.parallel_config
     layout: list[object] = [compat.settings(kv_config, "kv_cache_layout"), get_conv_state_layout()]
-    # Count only the ranks with distinct KV. If the KV is replicated, as with MLA, engines with different
-    # tensor parallel sizes can then share blocks.
+    # The tensor parallel size is omitted. If all KV is replicated, as with MLA, engines with different sizes
+    # can then share blocks.
     sharding: list[object] = [
-        parallel.tensor_parallel_size // compat.equal_ranks(config, kv_config),
         parallel.pipeline_parallel_size,
         parallel.prefill_context_parallel_size,
         parallel.decode_context_parallel_size,
@@ -104,7 +108,7 @@ def describe_worker(
         for layer, spec in compat.layer_specs(kv_config, number).items():
             fields = dict(vars(spec))
             sharding += [fields.pop(name, None) for name in _PER_RANK_FIELDS]
-            sharding.append(compat.page_shape(kv_caches[layer]))
+            sharding += [compat.layer_shards(config, spec), compat.page_shape(kv_caches[layer])]
             layout.append([number, group, layer, type(spec).__name__, fields])
 
     parts = {

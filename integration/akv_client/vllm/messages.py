@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import enum
 from collections import Counter
+from collections.abc import Mapping, Set
 from dataclasses import dataclass, field
 
 from typing_extensions import override
@@ -14,6 +15,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
 
 from akv_client.identity.verification import WorkerInfo
 from akv_client.transfer.rate import Rate
+from akv_client.vllm.chunks.geometry import Slice
 from akv_client.vllm.staging.jobs import Job, LoadJob
 from akv_client.vllm.weights.messages import WeightQuery, WeightReport
 
@@ -32,19 +34,18 @@ class Handshake:
 
     Attributes:
         node: The result of `find_node`. Each node may have a cache of its own.
-        slice_index: Identifies the worker's share of each chunk. Ranks with identical KV share an index.
-        block_bytes: The size of the worker's share of a block, by group.
+        block_bytes: The size of a block in each of the worker's slices.
         chunk_tokens: The longest chunk that the worker supports. The scheduler uses the minimum of all
             workers.
         description: The result of `describe_worker`.
         weights: The identity of the weights that the worker loaded, or None if `Shard.is_copy`.
-        can_broadcast: The result of `layout.can_broadcast`.
+        can_broadcast: True if the worker can broadcast its replicated slices, and so take part in a divided
+            load. Any other worker reads all of its slices itself.
     """
 
     rank: int
     node: str
-    slice_index: int
-    block_bytes: dict[int, int]
+    block_bytes: dict[Slice, int]
     chunk_tokens: int
     description: dict[str, bytes]
     weights: WeightReport | None
@@ -60,7 +61,7 @@ class Step(KVConnectorMetadata):
         weights: The adapter versions that the scheduler expects, and any request to report the weights.
         broadcasts: The numbers of the divided loads that all workers must broadcast now, in this order.
         stores: New store jobs, for blocks that earlier steps computed.
-        writers: The ranks that run the store jobs.
+        writers: By rank, the slices that a worker writes for `stores`. Other ranks write nothing.
         cancelled: The numbers of the jobs to cancel.
         has_survey: True if each worker must report its `WorkerInfo` for `akv verify`.
     """
@@ -69,7 +70,7 @@ class Step(KVConnectorMetadata):
     loads: list[LoadJob]
     broadcasts: list[int]
     stores: list[Job]
-    writers: set[int]
+    writers: Mapping[int, Set[Slice]]
     cancelled: set[int]
     has_survey: bool
 

@@ -16,7 +16,7 @@ from akv_client.connector_options import OffloadOptions
 from akv_client.identity.survey import survey_worker
 from akv_client.transfer.block_store import BlockStore
 from akv_client.vllm import compat
-from akv_client.vllm.chunks.geometry import choose_chunk_tokens, largest_value
+from akv_client.vllm.chunks.geometry import Kind, choose_chunk_tokens, largest_slices, largest_value
 from akv_client.vllm.layout import can_broadcast, describe_worker, find_node, find_pages, find_shard
 from akv_client.vllm.messages import Handshake, LoadReport, Step, WorkerReport
 from akv_client.vllm.staging import broadcaster, copier
@@ -57,14 +57,18 @@ class AkvWorker:
         self._store = store
         self._rank: int = config.parallel_config.rank
         self._tensor_ranks: int = config.parallel_config.tensor_parallel_size
-        self._shard = find_shard(config, kv_config)
+        self._shard = find_shard(config)
         groups = compat.cache_groups(config, kv_config)
-        pages = {number: find_pages(kv_config, number, kv_caches) for number in groups}
-        block_bytes = {number: sum(piece.size for piece in pages[number]) for number in groups}
-        chunk_tokens = choose_chunk_tokens(groups, block_bytes, options.chunk_tokens)
+        pages = find_pages(config, kv_config, kv_caches)
+        block_bytes = {kv_slice: sum(piece.size for piece in pages[kv_slice]) for kv_slice in pages}
+        chunk_tokens = choose_chunk_tokens(groups, largest_slices(block_bytes), options.chunk_tokens)
 
-        has_broadcasts = can_broadcast(config, kv_config)
-        value_bytes = largest_value(groups, block_bytes, chunk_tokens)
+        # A recurrent state is one block per hit, which is read sooner than it would be broadcast.
+        replicated = [kv_slice for kv_slice in pages if kv_slice.is_replicated]
+        has_broadcasts = can_broadcast(config) and any(
+            groups[kv_slice.group].kind is not Kind.STATE for kv_slice in replicated
+        )
+        value_bytes = largest_value(groups, largest_slices(block_bytes), chunk_tokens)
         plan = plan_buffers(int(store.options.staging_bytes), value_bytes, has_broadcasts=has_broadcasts)
         memory = store.client.allocate(plan.number * plan.size).view
         buffers = [memory[start : start + plan.size] for start in range(0, memory.nbytes, plan.size)]
@@ -72,19 +76,20 @@ class AkvWorker:
         self._pinned_bytes = memory.nbytes if copier.pin(memory, self._device) else 0
         logger.info("akv: %d staging buffers of %.2f MiB", plan.number, plan.size / 2**20)
 
-        views = {number: copier.view_pages(pages[number], kv_config.num_blocks) for number in groups}
+        views = {kv_slice: copier.view_pages(pages[kv_slice], kv_config.num_blocks) for kv_slice in pages}
         self._to_device = copier.Copier(views, self._device, plan.size, to_device=True)
         self._to_host = copier.Copier(views, self._device, plan.size, to_device=False)
+        self._broadcaster: broadcaster.Broadcaster | None = None
         if has_broadcasts:
             # The group's own `broadcast` would make PyTorch create a second NCCL communicator.
             communicator = get_tp_group().device_communicator
             assert communicator is not None
+            replicated_views = {kv_slice: views[kv_slice] for kv_slice in replicated}
             self._broadcaster = broadcaster.Broadcaster(
-                views, self._device, plan.broadcast_bytes, communicator
+                replicated_views, self._device, plan.broadcast_bytes, communicator
             )
-        index = self._shard.slice_index
-        self._load_pipeline = LoadPipeline(Buffers(store, buffers[::2], self._to_device, block_bytes, index))
-        self._store_pipeline = StorePipeline(Buffers(store, buffers[1::2], self._to_host, block_bytes, index))
+        self._load_pipeline = LoadPipeline(Buffers(store, buffers[::2], self._to_device, block_bytes))
+        self._store_pipeline = StorePipeline(Buffers(store, buffers[1::2], self._to_host, block_bytes))
         self._loads: dict[int, Load] = {}
         self._stores: dict[int, Store] = {}
         self._copying: set[int] = set()  # The jobs that have yet to appear in `WorkerReport.copied`.
@@ -96,7 +101,6 @@ class AkvWorker:
         self.handshake = Handshake(
             rank=self._rank,
             node=find_node(config),
-            slice_index=index,
             block_bytes=block_bytes,
             chunk_tokens=chunk_tokens,
             description=describe_worker(config, kv_config, kv_caches),
@@ -117,9 +121,10 @@ class AkvWorker:
             for load in step.loads:
                 self._start_load(load, fence)
             has_expected_weights = self._monitor.may_store(step.weights)
+            slices = step.writers.get(self._rank)
             for job in step.stores:
-                if self._rank in step.writers and has_expected_weights:
-                    self._stores[job.number] = self._store_pipeline.start(job, fence)
+                if slices and has_expected_weights:
+                    self._stores[job.number] = self._store_pipeline.start(job, fence, slices)
                     self._copying.add(job.number)
                 else:
                     self._report.copied[job.number] += 1
@@ -128,13 +133,14 @@ class AkvWorker:
             self._load_pipeline.cancel(self._loads[number])
         for number in step.cancelled & self._stores.keys():
             self._store_pipeline.cancel(self._stores[number])
-        for number in step.broadcasts:
-            self._broadcaster.broadcast(self._loads[number].readers)
+        if self._broadcaster:
+            for number in step.broadcasts:
+                self._broadcaster.broadcast(self._loads[number].readers)
         if step.broadcasts:
             self._broadcasts |= dict.fromkeys(step.broadcasts, copier.record_fence(self._device))
 
     def _start_load(self, job: LoadJob, fence: Fence) -> None:
-        ranks = self._tensor_ranks if job.is_divided else 1
+        ranks = self._tensor_ranks if job.is_divided and self._broadcaster else 1
         self._loads[job.number] = self._load_pipeline.start(job, fence, self._rank % ranks, ranks)
         if job.is_divided:
             self._copying.add(job.number)

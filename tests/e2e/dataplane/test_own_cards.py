@@ -11,14 +11,14 @@ from typing import Any
 import pytest
 from akv_client.connector_options import ConnectorOptions
 from akv_client.transfer.block_store import BlockStore
-from akv_client.vllm.chunks.geometry import Geometry, Group
+from akv_client.vllm.chunks.geometry import Group
 
-from tests.support.offload import BLOCK, CHUNK, FULL, Request, Worker, succeeds
+from tests.support.offload import BLOCK, CHUNK, FULL, Request, Worker, sharded_geometry, succeeds
 from tests.support.own_cards import Server, run_servers
 
 VALUE = 10 << 20
 SETTINGS = {"lookup_timeout_ms": 30_000, "io_timeout_ms": 60_000, "thread_pool_size": 2}
-CHAT = Request("", Geometry({FULL: Group(BLOCK)}, CHUNK, {FULL: [0]}), block_bytes=VALUE * BLOCK // CHUNK)
+CHAT = Request("", sharded_geometry({FULL: Group(BLOCK)}, ranks=[0]), block_bytes=VALUE * BLOCK // CHUNK)
 
 
 class Engine:

@@ -83,6 +83,21 @@ MODELS["deepseek-v3.2"] = (
     | _SHORT
     | {"architectures": ["DeepseekV32ForCausalLM"], "index_n_heads": 64}
 )
+MODELS["deepseek-dense"] = MODELS["deepseek-v3"] | {
+    "first_k_dense_replace": 9,
+    "max_position_embeddings": 4096,
+}
+# Like the EAGLE3 drafts of Kimi K2, this draft of an MLA model has ordinary attention.
+MODELS["eagle3-for-deepseek"] = MODELS["llama-8b"] | {
+    "architectures": ["LlamaForCausalLMEagle3"],
+    "num_hidden_layers": 1,
+    "hidden_size": 7168,
+    "num_attention_heads": 56,
+    "num_key_value_heads": 2,
+    "head_dim": 128,
+    "vocab_size": 129280,
+    "draft_vocab_size": 129280,
+}
 
 
 def write_checkpoint(name: str, folder: Path) -> Path:

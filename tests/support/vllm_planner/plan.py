@@ -7,7 +7,7 @@ from unittest.mock import MagicMock
 
 import torch
 from akv_client.vllm import compat
-from akv_client.vllm.chunks.geometry import Geometry, Span, choose_chunk_tokens
+from akv_client.vllm.chunks.geometry import Geometry, Span, choose_chunk_tokens, largest_slices
 from akv_client.vllm.layout import find_pages
 from akv_client.vllm.support import check_supported
 from vllm.config import KVTransferConfig, VllmConfig, set_current_vllm_config
@@ -49,15 +49,18 @@ def plan(flags: dict[str, Any]) -> dict[str, int]:
         caches = allocate_kv_cache(kv_config, torch.device("meta"), layout)
 
     groups = compat.cache_groups(config, kv_config)
-    block_bytes = {
-        number: sum(page.size for page in find_pages(kv_config, number, caches)) for number in groups
-    }
-    tokens = choose_chunk_tokens(groups, block_bytes)
-    slices = config.parallel_config.tensor_parallel_size // compat.equal_ranks(config, kv_config)
-    geometry = Geometry(groups, tokens, dict.fromkeys(groups, range(slices)))
+    pages = find_pages(config, kv_config, caches)
+    block_bytes = {kv_slice: sum(page.size for page in pages[kv_slice]) for kv_slice in pages}
+    tokens = choose_chunk_tokens(groups, largest_slices(block_bytes))
+    geometry = Geometry(groups, tokens, slices={})
 
     def size(spans: list[Span]) -> int:
-        return int(slices * sum(geometry.block_count(span) * block_bytes[span.group] for span in spans))
+        return sum(
+            geometry.block_count(span) * kv_slice.shards * block_bytes[kv_slice]
+            for span in spans
+            for kv_slice in block_bytes
+            if kv_slice.group == span.group
+        )
 
     # A checkpoint of local attention is largest just before a multiple of the window size.
     end = tokens * ((1 << 16) - 1)

@@ -20,8 +20,8 @@ OMITTED_MANAGERS = ("CircularBufferManager", "SlidingWindowManager")
 """The managers whose groups akv omits if they are not prefix-cacheable.
 
 A ring buffer holds the tokens of an incomplete compressed entry, and so is empty at a block boundary. vLLM
-refills a window that it does not cache by replaying the end of the hit. In both cases, a request can resume at
-any chunk boundary.
+refills a window that it does not cache by replaying the end of the hit. In both cases, a request can resume
+at any chunk boundary.
 """
 
 SPECS = {

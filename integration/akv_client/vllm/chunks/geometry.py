@@ -75,7 +75,7 @@ def choose_chunk_tokens(
 
     Args:
         groups: The KV cache groups by id.
-        block_bytes: The size of one block of each group in one rank.
+        block_bytes: For each group, the size of one block in the group's largest slice.
         wanted: The length at which the doubling stops, unless `MAX_VALUE_BYTES` stops it earlier.
     """
     tokens = math.lcm(*(group.block_tokens for group in groups.values()))
@@ -88,7 +88,39 @@ def choose_chunk_tokens(
 
 def largest_value(groups: Mapping[int, Group], block_bytes: Mapping[int, int], chunk_tokens: int) -> int:
     """Return the size of a rank's largest value in bytes. See `choose_chunk_tokens` for the arguments."""
-    return max(group.value_blocks(chunk_tokens) * block_bytes[number] for number, group in groups.items())
+    return max(groups[number].value_blocks(chunk_tokens) * size for number, size in block_bytes.items())
+
+
+class Slice(NamedTuple):
+    """One rank's share of a group's layers. Each slice of a chunk is one value in akv.
+
+    Ranks with identical KV have equal slices. A rank has several slices of a group if the group's layers are
+    sharded differently, as with an MLA model whose draft model has ordinary attention.
+
+    Attributes:
+        group: The id of the KV cache group.
+        stage: The pipeline stage that has the layers.
+        shards: The number of different shards that the tensor parallel ranks have of these layers.
+        shard: The index of this rank's shard.
+    """
+
+    group: int
+    stage: int = 0
+    shards: int = 1
+    shard: int = 0
+
+    @property
+    def is_replicated(self) -> bool:
+        """True if all tensor parallel ranks have this slice."""
+        return self.shards == 1
+
+
+def largest_slices(block_bytes: Mapping[Slice, int]) -> dict[int, int]:
+    """Return the size of each group's largest slice. A group without slices is absent."""
+    sizes: dict[int, int] = {}
+    for kv_slice, size in block_bytes.items():
+        sizes[kv_slice.group] = max(size, sizes.get(kv_slice.group, 0))
+    return sizes
 
 
 class Span(NamedTuple):
@@ -101,13 +133,13 @@ class Span(NamedTuple):
     start: int
     end: int
 
-    def part(self, slice_index: int) -> bytes:
+    def part(self, kv_slice: Slice) -> bytes:
         """Return the name that `part_key` combines with this chunk's hash to form the key of one slice.
 
         The name includes the length, because a chunk is shorter if a window starts between two chunk
         boundaries.
         """
-        return b"%d/%d/%d" % (slice_index, self.group, self.end - self.start)
+        return b"%d/%d/%d/%d/%d" % (*kv_slice, self.end - self.start)
 
 
 @dataclass(frozen=True)
@@ -117,15 +149,15 @@ class Geometry:
     Attributes:
         groups: The KV cache groups by id.
         chunk_tokens: The distance between the ends of chunks. It is a multiple of every group's block size.
-        slices: For each group, the slices that a lookup checks: those of the ranks on the scheduler's node
-            that have a layer of the group. In a pipeline that spans nodes, a group may have no such slice.
+        slices: For each group, the slices that a lookup checks: those of the ranks on the scheduler's node.
+            In a pipeline that spans nodes, a group may have no such slice.
         omits_groups: True if vLLM also has groups that are not stored, such as ring buffers. A request can
             resume without their content at a chunk boundary, but not at every position.
     """
 
     groups: Mapping[int, Group]
     chunk_tokens: int
-    slices: Mapping[int, Sequence[int]]
+    slices: Mapping[int, Sequence[Slice]]
     omits_groups: bool = False
 
     @property
@@ -184,10 +216,10 @@ class Geometry:
         """Return the index of a chunk in the prompt's list of chunk hashes."""
         return chunk.end // self.chunk_tokens - 1
 
-    def key(self, hashes: Sequence[bytes], chunk: Span, slice_index: int) -> bytes:
+    def key(self, hashes: Sequence[bytes], chunk: Span, kv_slice: Slice) -> bytes:
         """Return the key of one slice of a chunk, given the chunk hashes of its prompt."""
-        return part_key(hashes[self.position(chunk)], chunk.part(slice_index))
+        return part_key(hashes[self.position(chunk)], chunk.part(kv_slice))
 
     def keys(self, hashes: Sequence[bytes], chunks: Iterable[Span]) -> list[bytes]:
         """Return the keys of all slices of the chunks, ordered by chunk and then by slice."""
-        return [self.key(hashes, chunk, index) for chunk in chunks for index in self.slices[chunk.group]]
+        return [self.key(hashes, chunk, each) for chunk in chunks for each in self.slices[chunk.group]]

@@ -101,9 +101,9 @@ class Restores:
         kv_config: The KV cache groups and the device's number of blocks.
         geometry: The division of prompts into chunks.
         pool: vLLM's pool of device blocks.
-        block_bytes: For each group, the largest size of a block in any worker.
+        block_bytes: The result of `read_bytes`.
         numbers: The generator of job numbers, shared with `Stores`.
-        divides_loads: The value of `LoadJob.is_divided`.
+        readers: The number of ranks that divide a load, or 1 if loads are not divided.
 
     Attributes:
         searches: The latest `Search` by request id. Requests that still wait for their keys are absent.
@@ -118,8 +118,7 @@ class Restores:
         pool: BlockPool,
         block_bytes: Mapping[int, int],
         numbers: Iterator[int],
-        *,
-        divides_loads: bool,
+        readers: int,
     ) -> None:
         self.searches: dict[str, Search] = {}
         self._store = store
@@ -127,7 +126,7 @@ class Restores:
         self._geometry = geometry
         self._block_bytes = block_bytes
         self._numbers = numbers
-        self._divides_loads = divides_loads
+        self._readers = readers
         usable_blocks = kv_config.num_blocks - 1  # vLLM reserves one block as the null block.
         self._device = DeviceAdmission(geometry, usable_blocks, compat.block_limits(config, kv_config))
         self._occupancy = Occupancy(config, self._device, pool)
@@ -358,7 +357,7 @@ class Restores:
         job = LoadJob(
             next(self._numbers), request.request_id, self._geometry, hashes, extents, parts[-1].card, tokens
         )
-        job.is_divided = self._divides_loads
+        job.is_divided = self._readers > 1
         reads_from_peer = found.own_card not in (0, job.card)
         job.will_store = reads_from_peer and span.stop <= store_limit
         if len(parts) > 1:
@@ -420,12 +419,11 @@ class Restores:
     def receive(self, report: WorkerReport) -> None:
         """Record the slowest worker's progress, and complete the loads that all workers have finished."""
         parallel = self._config.parallel_config
-        # A worker measures a rate only while it has a backlog, and the other readers then have batches too.
-        readers = parallel.tensor_parallel_size if self._divides_loads else 1
         for progress in report.loads:
             offset = time.monotonic() - progress.clock
+            # A worker measures a rate only while it has a backlog, and the other readers then have one too.
             rates = {
-                card: Rate(speed * readers, at + offset, lifetime)
+                card: Rate(speed * self._readers, at + offset, lifetime)
                 for card, (speed, at, lifetime) in progress.rates.items()
             }
             self._reports[progress.rank] = LoadReport(progress.rank, progress.remaining, rates, 0)

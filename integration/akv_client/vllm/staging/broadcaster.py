@@ -14,6 +14,7 @@ from typing import Protocol
 
 import torch
 
+from akv_client.vllm.chunks.geometry import Slice
 from akv_client.vllm.staging.copier import PageView, allocate_scratch
 from akv_client.vllm.staging.jobs import SKIPPED, Batch
 
@@ -33,7 +34,7 @@ class Broadcaster:
     The constructor runs a collective too, so all ranks must call it.
 
     Args:
-        views: The result of `view_pages` for each group.
+        views: The result of `view_pages` for each replicated slice.
         device: The device of the KV cache.
         scratch_bytes: The device memory to allocate, unless a single page is larger.
         communicator: The communicator of the model's own collectives. Another would take device memory.
@@ -44,14 +45,14 @@ class Broadcaster:
 
     def __init__(
         self,
-        views: Mapping[int, Sequence[PageView]],
+        views: Mapping[Slice, Sequence[PageView]],
         device: torch.device,
         scratch_bytes: int,
         communicator: Communicator,
     ) -> None:
         self._views = views
         self._communicator = communicator
-        largest_page = max(view.layers[0].size for group in views.values() for view in group)
+        largest_page = max(view.layers[0].size for each in views.values() for view in each)
         self._scratch = allocate_scratch(max(scratch_bytes, largest_page), device)
         # NCCL connects the ranks at an algorithm's first use, which must not fail or pause a serving engine.
         communicator.broadcast(self._scratch, 0)
@@ -60,14 +61,16 @@ class Broadcaster:
         """Queue the broadcasts of a load on the current stream, once no rank's copier writes to its blocks.
 
         Args:
-            readers: The rank that read each batch. All ranks must pass equal batches in the same order.
+            readers: The rank that read each batch. Only the batches of replicated slices are broadcast. All
+                ranks must pass equal such batches in the same order.
         """
-        blocks: dict[tuple[int, int], list[int]] = defaultdict(list)
+        blocks: dict[tuple[int, Slice], list[int]] = defaultdict(list)
         for batch, rank in readers.items():
-            blocks[rank, batch.group] += [block for block in batch.blocks if block != SKIPPED]
+            if batch.kv_slice.is_replicated:
+                blocks[rank, batch.kv_slice] += [block for block in batch.blocks if block != SKIPPED]
         with torch.inference_mode():
-            for (rank, group), ids in blocks.items():
-                for view in self._views[group] if ids else ():
+            for (rank, kv_slice), ids in blocks.items():
+                for view in self._views[kv_slice] if ids else ():
                     rows = view.starts + torch.tensor(ids, device="cpu").unsqueeze(1) * view.strides
                     self._broadcast_rows(view, rows.flatten(), rank)
 

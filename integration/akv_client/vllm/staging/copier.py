@@ -26,6 +26,7 @@ import torch
 
 from akv_client.identity.background import run_in_background
 from akv_client.transfer.gateway import Block, memory_at
+from akv_client.vllm.chunks.geometry import Slice
 from akv_client.vllm.staging.host_buffers import Fence
 
 logger = logging.getLogger(__name__)
@@ -61,7 +62,7 @@ class Pages(NamedTuple):
 
 
 class PageView(NamedTuple):
-    """All pages of one size in a group, arranged so that one kernel can copy any of them.
+    """All pages of one size in a slice, arranged so that one kernel can copy any of them.
 
     Attributes:
         rows: A page of a block in a layer is `rows[starts[layer] + block * strides[layer]]`. The tensor also
@@ -78,14 +79,14 @@ class PageView(NamedTuple):
 
 
 def view_pages(layers: Sequence[Pages], blocks: int) -> list[PageView]:
-    """Return views that cover a group's pages, ordered by size and then as in `layers`.
+    """Return views that cover a slice's pages, ordered by size and then as in `layers`.
 
     vLLM usually allocates a separate storage for each layer. Launching one kernel per layer would compete
     with the model for the GIL, and each kernel would be queued separately on the GPU. A view therefore spans
     several storages.
 
     Args:
-        layers: The pages of the group's layers.
+        layers: The pages of the slice's layers.
         blocks: The number of blocks in the KV cache.
 
     Raises:
@@ -168,9 +169,9 @@ def _as_tensor(memory: memoryview) -> torch.Tensor:
 
 
 def _max_pages(views: Sequence[PageView], size: int) -> int:
-    """Return the number of pages in as many blocks of a group as fit into `size` bytes."""
+    """Return the number of pages in as many blocks of a slice as fit into `size` bytes."""
     page_sizes = [pages.size for view in views for pages in view.layers]
-    return size // sum(page_sizes) * len(page_sizes) if views else 0
+    return size // sum(page_sizes) * len(page_sizes)
 
 
 class _Operands(NamedTuple):
@@ -179,7 +180,7 @@ class _Operands(NamedTuple):
     Attributes:
         blocks: The memory of `ids`, which Python can fill without a call of PyTorch.
         ids: The block ids, of shape (blocks, 1).
-        starts: The concatenated `starts` of the group's views. The same goes for `strides`.
+        starts: The concatenated `starts` of the slice's views. The same goes for `strides`.
         host_index: The row of each page, of shape (blocks, layers). `device_index` is its copy on the device.
         indices: Each view's columns of `device_index`.
         pages: Each view's part of the scratch tensor, of shape (blocks, layers, elements).
@@ -201,7 +202,7 @@ class Copier:
     """Copies blocks in one direction, on a dedicated thread and device stream.
 
     Args:
-        views: The result of `view_pages` for each group.
+        views: The result of `view_pages` for each slice.
         device: The device of the KV cache.
         scratch_bytes: The size of the largest copy. The constructor allocates that much device memory.
         to_device: True to copy from the host to the device, False for the opposite direction.
@@ -212,7 +213,7 @@ class Copier:
 
     def __init__(
         self,
-        views: Mapping[int, Sequence[PageView]],
+        views: Mapping[Slice, Sequence[PageView]],
         device: torch.device,
         scratch_bytes: int,
         *,
@@ -228,47 +229,48 @@ class Copier:
         pages = max(_max_pages(each, scratch_bytes) for each in views.values())
         self._host_index = torch.empty(pages, dtype=torch.int64, device="cpu")
         self._device_index = allocate_scratch(self._host_index.nbytes, device).view(torch.int64)
-        self._operands: dict[tuple[int, ...], _Operands] = {}
+        self._operands: dict[tuple[Slice, tuple[int, ...]], _Operands] = {}
         self._thread = ThreadPoolExecutor(1, "akv-copier", self._runtime.set_device, (device,))
 
-    def copy(self, group: int, blocks: Sequence[int], host: Block) -> Future[None]:
+    def copy(self, kv_slice: Slice, blocks: Sequence[int], host: Block) -> Future[None]:
         """Start a copy without blocking. The copy does not wait for the model's stream: see `record_fence`.
 
         Args:
-            group: The KV cache group.
+            kv_slice: The layers to copy.
             blocks: The ids of device blocks, each at most once.
             host: Host memory with the blocks in order, of at most `scratch_bytes`. Each piece takes one DMA.
 
         Returns:
             A future that completes with the copy. It raises RuntimeError if the device failed.
         """
-        return self._thread.submit(self._run, group, blocks, host if isinstance(host, list) else [host])
+        return self._thread.submit(self._run, kv_slice, blocks, host if isinstance(host, list) else [host])
 
     def close(self) -> None:
         """Block until all queued copies complete. Later calls of `copy` raise RuntimeError."""
         self._thread.shutdown()
 
-    def _run(self, group: int, blocks: Sequence[int], host: list[memoryview]) -> None:
+    def _run(self, kv_slice: Slice, blocks: Sequence[int], host: list[memoryview]) -> None:
         with torch.inference_mode(), self._runtime.stream(self._stream):
             try:
-                operands = self._find_operands(group, len(blocks), *(piece.nbytes for piece in host))
+                operands = self._find_operands(kv_slice, len(blocks), *(piece.nbytes for piece in host))
                 operands.blocks[:] = array("q", blocks)
                 torch.addcmul(operands.starts, operands.ids, operands.strides, out=operands.host_index)
                 enqueue = _enqueue_load if self._to_device else _enqueue_store
-                enqueue(self._views[group], operands, [_as_tensor(piece) for piece in host])
+                enqueue(self._views[kv_slice], operands, [_as_tensor(piece) for piece in host])
             finally:  # Wait even after a failure, because the caller will reuse `host` and the blocks.
                 self._finished.record()
                 self._finished.synchronize()
 
-    def _find_operands(self, *shape: int) -> _Operands:
+    def _find_operands(self, kv_slice: Slice, *sizes: int) -> _Operands:
+        shape = (kv_slice, sizes)
         if shape not in self._operands:
             if len(self._operands) == _CACHE_ENTRIES:
                 self._operands.popitem()
-            self._operands[shape] = self._create_operands(*shape)
+            self._operands[shape] = self._create_operands(kv_slice, *sizes)
         return self._operands[shape]
 
-    def _create_operands(self, group: int, count: int, *piece_bytes: int) -> _Operands:
-        views = self._views[group]
+    def _create_operands(self, kv_slice: Slice, count: int, *piece_bytes: int) -> _Operands:
+        views = self._views[kv_slice]
         layers = [len(view.layers) for view in views]
         blocks = memoryview(array("q", range(count)))
         device_index = self._device_index[: count * sum(layers)].view(count, -1)

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import itertools
 import logging
 import mmap
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import Future
 from typing import NamedTuple, Protocol, TypeAlias
 
 from akv_client.transfer.block_store import BlockStore
 from akv_client.transfer.tasks import completion
-from akv_client.vllm.chunks.geometry import round_up
+from akv_client.vllm.chunks.geometry import Slice, round_up
 from akv_client.vllm.staging.jobs import SKIPPED, Batch, Job, split
 
 logger = logging.getLogger(__name__)
@@ -55,7 +56,7 @@ Fence: TypeAlias = Future[None]
 class DeviceCopies(Protocol):
     """Copies blocks in one direction, in the order of the calls."""
 
-    def copy(self, group: int, blocks: Sequence[int], host: list[memoryview]) -> Future[None]:
+    def copy(self, kv_slice: Slice, blocks: Sequence[int], host: list[memoryview]) -> Future[None]:
         """Start a copy between device blocks and `host` pieces of equal total size, without blocking."""
 
 
@@ -66,8 +67,7 @@ class Buffers:
         store: The connection to the gateway.
         buffers: Equally large buffers in memory that is registered with the gateway.
         copier: Copies blocks between the buffers and the device.
-        block_bytes: The size of a block of each group in this worker.
-        slice_index: Identifies this worker's share of each chunk.
+        block_bytes: The size of a block in each of this worker's slices.
 
     Attributes:
         free: The buffers that are available for a new batch.
@@ -78,28 +78,29 @@ class Buffers:
         store: BlockStore,
         buffers: Sequence[memoryview],
         copier: DeviceCopies,
-        block_bytes: Mapping[int, int],
-        slice_index: int,
+        block_bytes: Mapping[Slice, int],
     ) -> None:
         self.store = store
         self.free = list(buffers)
-        self.slice_index = slice_index
         self._buffer_bytes = buffers[0].nbytes
         self._copier = copier
         self.block_bytes = block_bytes
 
-    def split(self, job: Job) -> list[Batch]:
-        """Divide a job into batches of one buffer each."""
-        return split(job, self.block_bytes, self._buffer_bytes)
+    def split(self, job: Job, slices: Collection[Slice]) -> list[Batch]:
+        """Divide some slices of a job into batches of one buffer each."""
+        block_bytes = {kv_slice: size for kv_slice, size in self.block_bytes.items() if kv_slice in slices}
+        return split(job, block_bytes, self._buffer_bytes)
 
-    def divide(self, job: Job, ranks: int) -> dict[Batch, int]:
-        """Split a job into batches, and return the rank that reads each. The result is the same on all ranks.
+    def divide(self, job: Job, rank: int, ranks: int) -> dict[Batch, int]:
+        """Split a job into batches, and return the rank that reads each. This worker is `rank` of `ranks`.
 
-        The ranks take turns, so that the prompt arrives in order. Every rank gets a batch unless the job has
-        too few values. Jobs start at different ranks, which spreads such short jobs too.
+        The batches of replicated slices, and their readers, are the same on all ranks. The ranks take turns,
+        so that the prompt arrives in order. Every rank gets such a batch unless the job has too few values.
+        Jobs start at different ranks, which spreads such short jobs too.
         """
+        turns = itertools.count(job.number)
         batches = split(job, self.block_bytes, self._buffer_bytes, ranks)
-        return {batch: turn % ranks for turn, batch in enumerate(batches, job.number)}
+        return {batch: next(turns) % ranks if batch.kv_slice.is_replicated else rank for batch in batches}
 
     async def copy(self, batch: Batch, buffer: memoryview, after: Fence) -> bool:
         """Wait for the fence `after`, and then copy a batch between `buffer` and the device.
@@ -112,12 +113,12 @@ class Buffers:
         blocks = [block for block in batch.blocks if block != SKIPPED]
         if not blocks:
             return True
-        block_bytes = self.block_bytes[batch.group]
+        block_bytes = self.block_bytes[batch.kv_slice]
         offset = batch.blocks.index(blocks[0]) * block_bytes
         host = batch.pieces(buffer, offset, offset + len(blocks) * block_bytes)
         try:
             await completion(after)
-            await completion(self._copier.copy(batch.group, blocks, host))
+            await completion(self._copier.copy(batch.kv_slice, blocks, host))
         except Exception:  # An uncaught error would leave the batch pending, and its request would hang.
             logger.exception("akv: a copy between the device and host memory failed")
             return False

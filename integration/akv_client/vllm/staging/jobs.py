@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import NamedTuple
 
-from akv_client.vllm.chunks.geometry import Geometry, Span, round_up
+from akv_client.vllm.chunks.geometry import Geometry, Slice, Span, round_up
 
 SKIPPED = -1
 """Placeholder id for a block that is part of a loaded chunk, but must not be written to the device."""
@@ -51,7 +51,8 @@ class LoadJob(Job):
     If the hit continues on a peer, its first `own_extents` extents are read from `own_card` instead. With
     `will_store`, a later store job copies the peer's full-attention chunks, so the gateway need not.
 
-    If the job `is_divided`, each tensor parallel rank reads only some batches, and later broadcasts them.
+    If the job `is_divided`, each tensor parallel rank reads only some batches of the replicated slices, and
+    later broadcasts them.
     """
 
     card: int
@@ -64,16 +65,13 @@ class LoadJob(Job):
 
 @dataclass(eq=False)
 class Batch:
-    """Consecutive chunks of one group, whose values lie at `offsets` in one staging buffer."""
+    """One slice of consecutive chunks, whose values lie at `offsets` in one staging buffer."""
 
+    kv_slice: Slice
     chunks: list[Span] = field(default_factory=list)
     blocks: list[int] = field(default_factory=list)
     value_bytes: list[int] = field(default_factory=list)
     offsets: list[int] = field(default_factory=list)
-
-    @property
-    def group(self) -> int:
-        return self.chunks[0].group
 
     @property
     def size(self) -> int:
@@ -100,37 +98,53 @@ class Batch:
         return [buffer[each] for each in ranges]
 
 
-def split(job: Job, block_bytes: Mapping[int, int], buffer_bytes: int, ranks: int = 1) -> list[Batch]:
-    """Divide a job into batches, in the order of its extents.
+def split(job: Job, block_bytes: Mapping[Slice, int], buffer_bytes: int, ranks: int = 1) -> list[Batch]:
+    """Divide a job into batches, in the order of its extents, and then of their first tokens.
 
     Args:
         job: A load or a store.
-        block_bytes: The size of a block of each group in this worker. The size is 0 if all layers of the
-            group are in other pipeline stages.
+        block_bytes: The size of a block in each slice to transfer.
         buffer_bytes: The size of a buffer, which must hold at least one value.
-        ranks: The number of ranks that divide the job. A batch of several values is at most one rank's share.
+        ranks: The number of ranks that divide the replicated slices. A batch of several of their values is
+            at most one rank's share.
     """
-    share = sum(len(blocks) * block_bytes[span.group] for span, blocks in job.extents) // ranks
+    replicated_bytes = sum(
+        len(blocks) * size
+        for span, blocks in job.extents
+        for kv_slice, size in block_bytes.items()
+        if kv_slice.group == span.group and kv_slice.is_replicated
+    )
     batches: list[Batch] = []
-    for span, all_blocks in job.extents:
-        if not block_bytes[span.group]:
-            continue
-        blocks = iter(all_blocks)
-        offset = buffer_bytes  # Each extent starts a batch.
-        unpadded_bytes = 0
-        for chunk in job.geometry.chunks(span):
-            count = job.geometry.block_count(chunk)
-            size = count * block_bytes[span.group]
-            if size >= _MIN_LOCAL_READ_BYTES:
-                offset = round_up(offset, _DRIVE_BLOCK_BYTES)
-            if offset + size > buffer_bytes or unpadded_bytes + size > share:
-                batches.append(Batch())
-                offset = 0
-                unpadded_bytes = 0
-            batches[-1].chunks.append(chunk)
-            batches[-1].blocks.extend(islice(blocks, count))
-            batches[-1].value_bytes.append(size)
-            batches[-1].offsets.append(offset)
-            offset += size
-            unpadded_bytes += size
+    for extent in job.extents:
+        of_extent: list[Batch] = []
+        for kv_slice, size in block_bytes.items():
+            if kv_slice.group == extent.span.group:
+                share = replicated_bytes // ranks if kv_slice.is_replicated else buffer_bytes
+                of_extent += _split_slice(job.geometry, extent, kv_slice, size, buffer_bytes, share)
+        batches += sorted(of_extent, key=lambda batch: batch.chunks[0].start)
+    return batches
+
+
+def _split_slice(
+    geometry: Geometry, extent: Extent, kv_slice: Slice, block_bytes: int, buffer_bytes: int, share: int
+) -> list[Batch]:
+    batches: list[Batch] = []
+    blocks = iter(extent.blocks)
+    offset = buffer_bytes  # The first chunk starts a batch.
+    unpadded_bytes = 0
+    for chunk in geometry.chunks(extent.span):
+        count = geometry.block_count(chunk)
+        size = count * block_bytes
+        if size >= _MIN_LOCAL_READ_BYTES:
+            offset = round_up(offset, _DRIVE_BLOCK_BYTES)
+        if offset + size > buffer_bytes or unpadded_bytes + size > share:
+            batches.append(Batch(kv_slice))
+            offset = 0
+            unpadded_bytes = 0
+        batches[-1].chunks.append(chunk)
+        batches[-1].blocks.extend(islice(blocks, count))
+        batches[-1].value_bytes.append(size)
+        batches[-1].offsets.append(offset)
+        offset += size
+        unpadded_bytes += size
     return batches

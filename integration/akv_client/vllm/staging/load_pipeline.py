@@ -30,7 +30,7 @@ class Load:
 
     Attributes:
         fence: Completes when earlier computations can no longer write to the job's device blocks.
-        readers: The rank that reads each batch of the job.
+        readers: The rank that reads each batch of this worker's slices.
         parts: The part that each transfer reads. A hit that continues on a peer has two transfers.
         transfer: The running transfer.
         next_transfer: The transfer that starts once all batches of `transfer` are on the device.
@@ -86,17 +86,19 @@ class LoadPipeline:
 
     def start(self, job: LoadJob, fence: Fence, rank: int = 0, ranks: int = 1) -> Load:
         """Queue a load. If several `ranks` divide the load, read only the batches of `rank`."""
-        own = self._buffers.divide(replace(job, extents=job.extents[: job.own_extents]), ranks)
-        rest = self._buffers.divide(replace(job, extents=job.extents[job.own_extents :]), ranks)
+        own = self._buffers.divide(replace(job, extents=job.extents[: job.own_extents]), rank, ranks)
+        rest = self._buffers.divide(replace(job, extents=job.extents[job.own_extents :]), rank, ranks)
         readers = own | rest
-        total = sum(batch.size for batch in readers)
         parts: dict[Transfer, Part] = {}
+
+        def size_in_all_ranks(batches: Collection[Batch]) -> int:
+            return sum(batch.size * (1 if batch.kv_slice.is_replicated else ranks) for batch in batches)
 
         def add_part(card: int, all_batches: Collection[Batch]) -> Transfer:
             batches = [batch for batch in all_batches if readers[batch] == rank]
-            part = Part(batches, sum(batch.size for batch in all_batches))
+            part = Part(batches, size_in_all_ranks(all_batches))
             # The ranks share the card's bandwidth, so each may take the time that the whole part is allowed.
-            tokens = job.tokens * part.size // max(total, 1)
+            tokens = job.tokens * part.size // max(size_in_all_ranks(readers), 1)
             transfer = self._store.create_load(card, sum(batch.size for batch in batches), tokens)
             parts[transfer] = part
             return transfer
@@ -156,7 +158,7 @@ class LoadPipeline:
 
     async def _run_batch(self, load: Load, batch: Batch, buffer: memoryview) -> None:
         job = load.job
-        keys = [job.geometry.key(job.hashes, chunk, self._buffers.slice_index) for chunk in batch.chunks]
+        keys = [job.geometry.key(job.hashes, chunk, batch.kv_slice) for chunk in batch.chunks]
         # Only the gateway can copy a checkpoint, because the request overwrites or frees those blocks.
         has_checkpoint = any(job.geometry.groups[chunk.group].is_trailing for chunk in batch.chunks)
         will_store = job.will_store and load.transfer.card == job.card and not has_checkpoint

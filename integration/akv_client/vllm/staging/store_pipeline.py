@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, deque
+from collections.abc import Collection
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 
@@ -10,6 +11,7 @@ from akv_client.transfer.card_queue import Outcome
 from akv_client.transfer.gateway import Block
 from akv_client.transfer.parts import Part
 from akv_client.transfer.tasks import completion
+from akv_client.vllm.chunks.geometry import Slice
 from akv_client.vllm.staging.host_buffers import Buffers, Fence
 from akv_client.vllm.staging.jobs import Batch, Job
 
@@ -55,9 +57,9 @@ class StorePipeline:
         self._store = buffers.store
         self._stores: list[Store] = []
 
-    def start(self, job: Job, fence: Fence) -> Store:
-        """Queue a store. The job's device blocks must not change until `Store.copied` completes."""
-        store = Store(job, fence, deque(self._buffers.split(job)))
+    def start(self, job: Job, fence: Fence, slices: Collection[Slice]) -> Store:
+        """Queue a store of `slices`. The job's blocks must not change until `Store.copied` completes."""
+        store = Store(job, fence, deque(self._buffers.split(job, slices)))
 
         async def add() -> None:
             store.after = [other for other in self._stores if other.queued and other.precedes(job)]
@@ -113,8 +115,9 @@ class StorePipeline:
         """Dequeue the leading batches that the card is known to have, and return True if none remains."""
         stored_until = self._store.stored_until(store.job.hashes)
         while store.queued:
-            last = store.queued[0].chunks[-1]
-            if stored_until.get(last.part(self._buffers.slice_index), -1) < store.job.geometry.position(last):
+            batch = store.queued[0]
+            last = batch.chunks[-1]
+            if stored_until.get(last.part(batch.kv_slice), -1) < store.job.geometry.position(last):
                 return False
             store.queued.popleft()
         return True
@@ -135,17 +138,20 @@ class StorePipeline:
 
     async def _write(self, job: Job, batch: Batch, buffer: memoryview) -> Outcome:
         geometry = job.geometry
-        slice_index = self._buffers.slice_index
         end = batch.chunks[-1].end
-        # Pass the parts of all of this worker's groups, even those without a value in this batch.
+        # Pass the parts of all of this worker's slices, even those without a value in this batch.
         # `store_parts` needs the full list to keep all groups of a prompt on the same card.
         spans = [*geometry.prefix(end - 1, end), *geometry.checkpoint(0, end)]
-        own_spans = [span for span in spans if self._buffers.block_bytes[span.group]]
-        chunks = [*(chunk for span in own_spans for chunk in geometry.chunks(span)), *batch.chunks]
-        is_trailing = {chunk.part(slice_index): geometry.groups[chunk.group].is_trailing for chunk in chunks}
+        chunks = [*(chunk for span in spans for chunk in geometry.chunks(span)), *batch.chunks]
+        is_trailing = {
+            chunk.part(kv_slice): geometry.groups[chunk.group].is_trailing
+            for chunk in chunks
+            for kv_slice in self._buffers.block_bytes
+            if kv_slice.group == chunk.group
+        }
         values: dict[bytes, dict[int, Block]] = {name: {} for name in is_trailing}
         for chunk, value in zip(batch.chunks, batch.values(buffer), strict=True):
-            values[chunk.part(slice_index)][geometry.position(chunk)] = value
+            values[chunk.part(batch.kv_slice)][geometry.position(chunk)] = value
         parts = {name: Part(values[name], is_trailing[name]) for name in values}
         result = await self._store.store_parts(job.hashes[: end // geometry.chunk_tokens], parts)
         return result.outcome

@@ -7,11 +7,22 @@ from pathlib import Path
 
 import pytest
 from akv_client.transfer.block_store import BlockStore
-from akv_client.vllm.chunks.geometry import Geometry, Span
+from akv_client.vllm.chunks.geometry import Span
 from akv_client.vllm.chunks.lookup import Found, Prompt, look_up_again
 
 from tests.support.dataplane import Dataplane, TestCard
-from tests.support.offload import BLOCK, CHUNK, FULL, HYBRID, RANKS, WINDOW, Request, Worker, connect_store
+from tests.support.offload import (
+    BLOCK,
+    CHUNK,
+    FULL,
+    HYBRID,
+    RANKS,
+    WINDOW,
+    Request,
+    Worker,
+    connect_store,
+    sharded_geometry,
+)
 
 
 @pytest.fixture(scope="module")
@@ -106,7 +117,7 @@ def test_window_that_lacks_its_first_block_on_one_rank_is_a_miss(store: BlockSto
 
 
 def test_model_with_only_windows_finds_its_checkpoint_and_its_card(store: BlockStore) -> None:
-    request = Request(geometry=Geometry({WINDOW: HYBRID.groups[WINDOW]}, CHUNK, {WINDOW: RANKS}))
+    request = Request(geometry=sharded_geometry({WINDOW: HYBRID.groups[WINDOW]}))
     request.save(store)
     found = replace(request, text="abcdef").look_up(store)
     assert found.hit == request.tokens

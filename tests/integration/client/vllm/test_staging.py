@@ -24,6 +24,7 @@ from tests.support.offload import (
     FULL,
     HYBRID,
     RANKS,
+    REPLICATED,
     Request,
     Worker,
     connect_store,
@@ -359,11 +360,11 @@ def test_release_is_awaited_for_any_busy_buffer(store: BlockStore, card: Card) -
 @pytest.mark.parametrize("chunks", [2, 5, 11])
 def test_ranks_divide_both_parts_of_a_load(store: BlockStore, chunks: int) -> None:
     request = Request("a" * chunks)
-    request.save(store)
+    request.save(store, [REPLICATED])
     loaded: list[int] = []
     busy_ranks = 0
     for rank in range(4):
-        worker = Worker(store, chunks=8)
+        worker = Worker(store, REPLICATED, chunks=8)
         extents = worker.allocate(replace(request, text="a")) + worker.allocate(request, CHUNK)
         job = LoadJob(3, "", request.geometry, request.hashes, extents, 0, request.tokens, own_extents=1)
         fence: Fence = Future()

@@ -4,7 +4,15 @@ from collections.abc import Sequence
 from itertools import product
 
 import pytest
-from akv_client.vllm.chunks.geometry import Geometry, Group, Kind, Span, choose_chunk_tokens, largest_value
+from akv_client.vllm.chunks.geometry import (
+    Geometry,
+    Group,
+    Kind,
+    Slice,
+    Span,
+    choose_chunk_tokens,
+    largest_value,
+)
 from akv_client.vllm.chunks.hashes import ChunkHashes, Input
 from akv_client.vllm.staging.host_buffers import plan_buffers
 from akv_client.vllm.staging.jobs import Batch, Extent, Job, split
@@ -14,7 +22,7 @@ FULL = Group(16)
 SLIDING = Group(16, Kind.SLIDING, window=79)
 LOCAL = Group(16, Kind.LOCAL, window=160)
 STATE = Group(64, Kind.STATE)
-MIXED = Geometry(dict(enumerate([FULL, SLIDING, LOCAL, STATE])), 64, dict.fromkeys(range(4), (0, 1)))
+MIXED = Geometry(dict(enumerate([FULL, SLIDING, LOCAL, STATE])), 64, slices={})
 TOKENS = list(range(16))
 
 
@@ -33,7 +41,9 @@ TOKENS = list(range(16))
 def test_chunk_is_doubled_while_its_values_stay_small(
     groups: list[Group], block_bytes: int, tokens: int
 ) -> None:
-    assert choose_chunk_tokens(dict(enumerate(groups)), dict.fromkeys(range(2), block_bytes)) == tokens
+    assert (
+        choose_chunk_tokens(dict(enumerate(groups)), dict.fromkeys(range(len(groups)), block_bytes)) == tokens
+    )
 
 
 @pytest.mark.parametrize(
@@ -71,7 +81,7 @@ def test_request_with_a_local_hit_loads_only_chunks_that_its_lookup_has_checked(
 
 @pytest.mark.parametrize("group", MIXED.groups.values(), ids=lambda group: group.kind.name)
 def test_largest_value_is_exact(group: Group) -> None:
-    geometry = Geometry({0: group}, 128, {0: [0]})
+    geometry = Geometry({0: group}, 128, slices={})
     ends = range(128, 2048, 128)
     spans = [span for end in ends for span in geometry.prefix(0, end) + geometry.checkpoint(0, end)]
     counts = [geometry.block_count(chunk) for span in spans for chunk in geometry.chunks(span)]
@@ -79,10 +89,11 @@ def test_largest_value_is_exact(group: Group) -> None:
 
 
 def test_every_slice_group_position_and_length_has_its_own_key() -> None:
-    # Two digits, so that slice 1 of group 11 could be mistaken for slice 11 of group 1.
-    cases = list(product(range(12), range(12), (64, 128), (16, 64)))
+    # Two digits, so that shard 1 of 11 could be mistaken for shard 11 of 1.
+    slices = [Slice(*numbers) for numbers in product((1, 11), repeat=4)]
+    cases = list(product(slices, (64, 128), (16, 64)))
     hashes = [b"first", b"second"]
-    keys = {MIXED.key(hashes, Span(group, end - length, end), index) for index, group, end, length in cases}
+    keys = {MIXED.key(hashes, Span(each.group, end - length, end), each) for each, end, length in cases}
     assert len(keys) == len(cases)
 
 
@@ -153,7 +164,7 @@ def test_batches_have_whole_chunks_of_one_group_of_this_stage() -> None:
         Extent(Span(1, 112, 192), list(range(20, 25))),
         Extent(Span(3, 128, 192), [30]),
     ]
-    batches = split(Job(0, "", MIXED, [], extents), {0: 10, 1: 3, 3: 0}, buffer_bytes=119)
+    batches = split(Job(0, "", MIXED, [], extents), {Slice(0): 10, Slice(1): 3}, buffer_bytes=119)
     assert [batch.blocks for batch in batches] == [list(range(8)), list(range(8, 12)), list(range(20, 25))]
     assert batches[2].chunks == [Span(1, 112, 128), Span(1, 128, 192)]
     buffer = memoryview(bytes(range(119)))
@@ -165,18 +176,27 @@ def test_batches_have_whole_chunks_of_one_group_of_this_stage() -> None:
 )
 def test_large_values_are_aligned_and_still_fill_the_buffers(value_bytes: int) -> None:
     job = Job(0, "", MIXED, [], [Extent(Span(0, 0, 64 * 40), list(range(4 * 40)))])
-    batch = split(job, {0: value_bytes // 4}, 32 * MIB)[0]
+    batch = split(job, {Slice(0): value_bytes // 4}, 32 * MIB)[0]
     assert {offset % 4096 for offset in batch.offsets} == {0}
     assert len(batch.chunks) == 32 * MIB // value_bytes
 
 
 def test_padding_does_not_unbalance_the_ranks() -> None:
     job = Job(0, "", MIXED, [], [Extent(Span(0, 0, 64 * 8), list(range(4 * 8)))])
-    assert [len(batch.chunks) for batch in split(job, {0: 100_864}, 32 * MIB, ranks=2)] == [4, 4]
+    assert [len(batch.chunks) for batch in split(job, {Slice(0): 100_864}, 32 * MIB, ranks=2)] == [4, 4]
+
+
+def test_slices_of_a_group_alternate_so_that_a_cancelled_load_has_a_prefix() -> None:
+    job = Job(0, "", MIXED, [], [Extent(Span(0, 0, 64 * 8), list(range(4 * 8)))])
+    latents = Slice(0)
+    draft = Slice(0, shards=8)
+    batches = split(job, {latents: 20, draft: 10}, buffer_bytes=160)
+    order = [(batch.kv_slice, batch.chunks[0].start) for batch in batches]
+    assert order == [(latents, 0), (draft, 0), (latents, 128), (latents, 256), (draft, 256), (latents, 384)]
 
 
 def test_pieces_omit_the_padding_and_join_adjacent_values() -> None:
-    batch = Batch(value_bytes=[1, 3, 3, 2], offsets=[0, 1, 6, 10])
+    batch = Batch(Slice(0), value_bytes=[1, 3, 3, 2], offsets=[0, 1, 6, 10])
     buffer = memoryview(b"abcd..efg.hi..")
     assert list(map(bytes, batch.pieces(buffer, 0, 9))) == [b"abcd", b"efg", b"hi"]
     assert list(map(bytes, batch.pieces(buffer, 2, 5))) == [b"cd", b"e"]

@@ -9,7 +9,7 @@ from akv_client.vllm.restore.admission import DeviceAdmission
 
 from akv.cli.sizing.layout import Engine
 
-HYBRID = Geometry({0: Group(32), 1: Group(32, Kind.SLIDING, window=128)}, 32, {0: [0], 1: [0]})
+HYBRID = Geometry({0: Group(32), 1: Group(32, Kind.SLIDING, window=128)}, 32, slices={})
 
 
 @pytest.mark.parametrize(("prefill_end", "last"), [(2050, 2000), (2003, 1900)])

@@ -1,0 +1,61 @@
+"""Divides the writes and reads of replicated slices among the ranks that have them."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
+from typing import Protocol
+
+from akv_client.vllm.chunks.geometry import Slice
+
+
+class Worker(Protocol):
+    """The fields of `akv_client.vllm.messages.Handshake` that describe a worker's slices."""
+
+    rank: int
+    node: str
+    block_bytes: dict[Slice, int]
+    can_broadcast: bool
+
+
+def choose_writers(workers: Sequence[Worker]) -> dict[int, set[Slice]]:
+    """Return the slices that each rank writes. On each node, the first rank that has a slice writes it."""
+    first_ranks: dict[tuple[str, Slice], int] = {}
+    for worker in workers:
+        for kv_slice in worker.block_bytes:
+            first_ranks.setdefault((worker.node, kv_slice), worker.rank)
+    writers: dict[int, set[Slice]] = defaultdict(set)
+    for (_, kv_slice), rank in first_ranks.items():
+        writers[rank].add(kv_slice)
+    return dict(writers)
+
+
+def divides_loads(workers: Sequence[Worker]) -> bool:
+    """Return True if the ranks that have a replicated slice each read a share of it, and broadcast the share.
+
+    Such ranks must be on one node. Otherwise the model would wait for broadcasts over the network, and each
+    node's cache would evict the values that the other nodes read.
+    """
+    broadcast = {kv_slice for worker in workers if worker.can_broadcast for kv_slice in worker.block_bytes}
+    nodes: dict[Slice, set[str]] = defaultdict(set)
+    for worker in workers:
+        for kv_slice in broadcast.intersection(worker.block_bytes):
+            nodes[kv_slice].add(worker.node)
+    return bool(nodes) and all(len(names) == 1 for names in nodes.values())
+
+
+def read_bytes(workers: Sequence[Worker], readers: int) -> Mapping[int, int]:
+    """Return, for each group, the most bytes that a set of ranks reads for one block.
+
+    Args:
+        workers: All workers of the engine.
+        readers: The size of a set: the number of ranks that divide a load, or 1 if loads are not divided.
+    """
+    largest: Counter[int] = Counter()
+    for worker in workers:
+        sizes: Counter[int] = Counter()
+        for kv_slice, size in worker.block_bytes.items():
+            is_read_once = kv_slice.is_replicated and worker.can_broadcast
+            sizes[kv_slice.group] += size if is_read_once else size * readers
+        largest |= sizes
+    return largest

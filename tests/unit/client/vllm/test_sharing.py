@@ -1,0 +1,47 @@
+"""The division of a replicated slice's writes and reads among the ranks."""
+
+from dataclasses import dataclass
+
+from akv_client.vllm.chunks.geometry import Slice
+from akv_client.vllm.chunks.sharing import choose_writers, divides_loads, read_bytes
+
+LATENTS = Slice(group=0)
+
+
+@dataclass
+class Worker:
+    rank: int
+    node: str
+    block_bytes: dict[Slice, int]
+    can_broadcast: bool = True
+
+
+def draft(rank: int) -> Slice:
+    return Slice(group=0, shards=4, shard=rank)
+
+
+def workers_on(nodes: str) -> list[Worker]:
+    """Return the ranks of an MLA model with a sharded draft layer, given one letter for each rank's node."""
+    return [Worker(rank, node, {LATENTS: 100, draft(rank): 7}) for rank, node in enumerate(nodes)]
+
+
+def test_each_node_writes_a_replicated_slice_once() -> None:
+    writers = choose_writers(workers_on("aabb"))
+    assert writers == {0: {LATENTS, draft(0)}, 1: {draft(1)}, 2: {LATENTS, draft(2)}, 3: {draft(3)}}
+
+
+def test_only_ranks_on_one_node_divide_a_load() -> None:
+    assert divides_loads(workers_on("aaaa"))
+    assert not divides_loads(workers_on("aabb"))
+
+
+def test_stage_without_broadcasts_does_not_prevent_those_of_another_stage() -> None:
+    states = [Worker(4 + rank, node, {Slice(1, stage=1): 9}, False) for rank, node in enumerate("bbcc")]
+    workers = workers_on("aaaa") + states
+    assert divides_loads(workers)
+    assert not divides_loads(states)
+    assert read_bytes(workers, readers=4) == {0: 100 + 4 * 7, 1: 4 * 9}
+
+
+def test_each_rank_of_an_undivided_load_reads_all_of_its_slices() -> None:
+    assert read_bytes(workers_on("aabb"), readers=1) == {0: 107}
