@@ -16,6 +16,7 @@ import msgspec
 import numpy as np
 import torch
 from akv_client.transfer.stats import COUNTERS, HISTOGRAMS
+from akv_client.vllm.restore.record import Deferral
 from typing_extensions import override
 from vllm.distributed.kv_events import EventBatch, NullEventPublisher
 from vllm.lora.request import LoRARequest
@@ -383,7 +384,7 @@ class Engine:
     def _record_metrics(self, report: dict[str, Any]) -> None:
         samples = report.get("AkvConnector", report)  # A `MultiConnector` has a report for each child.
         metrics = self._stats.metrics
-        for name in samples.keys() & COUNTERS.keys():
+        for name in samples.keys() & {*COUNTERS, *(deferral.statistic for deferral in Deferral)}:
             metrics[f"akv_{name}"] += sum(samples[name])
         for name in samples.keys() & HISTOGRAMS.keys():
             metrics[f"akv_{name}_sum"] += sum(samples[name])

@@ -19,6 +19,7 @@ from vllm.v1.request import Request
 from akv_client.vllm import compat
 from akv_client.vllm.chunks.checkpoints import PREFILL_STRIDE, Checkpoints
 from akv_client.vllm.chunks.geometry import Geometry, Kind, round_down, round_up
+from akv_client.vllm.restore.record import Record
 
 logger = init_logger("vllm.akv")
 
@@ -121,15 +122,15 @@ class Checkpointer:
         position = round_down(computed, self._geometry.chunk_tokens)
         return position if position > progress.checkpoints.prefill_end else None
 
-    def end_step(self, output: SchedulerOutput, requests: Mapping[str, Request]) -> None:
+    def end_step(self, output: SchedulerOutput, records: Mapping[str, Record]) -> None:
         """Move the junction of each scheduled request to the next position whose state must be stored."""
         if not self.has_states:
             return
         scheduled = output.num_scheduled_tokens
-        decoding = (request_id for request_id in scheduled if _is_decoding(requests[request_id]))
+        decoding = (request_id for request_id in scheduled if _is_decoding(records[request_id].request))
         self._prefill_budget = self._step_budget - sum(scheduled[request_id] for request_id in decoding)
         for request_id in scheduled.keys() & self._progress.keys():
-            request = requests[request_id]
+            request = records[request_id].request
             end = request.num_computed_tokens + scheduled[request_id]
             # vLLM provides a state only after hashing its tokens, and hashing lags behind during decode. The
             # junction must not move past a checkpoint that is not hashed yet.

@@ -17,8 +17,10 @@ from vllm.distributed.kv_transfer.kv_connector.v1.metrics import (
 )
 
 from akv_client.transfer.stats import COUNTERS, HISTOGRAMS, LATENCY_BUCKETS
+from akv_client.vllm.restore.record import Deferral
 
 _FINGERPRINT = "fingerprint_info"
+_DEFERRALS = {deferral.statistic: deferral for deferral in Deferral}
 
 
 @dataclass
@@ -45,7 +47,8 @@ class AkvStats(KVConnectorStats):
 
     @override
     def reduce(self) -> dict[str, int | float]:
-        return {name: sum(samples) for name, samples in self.data.items() if name in COUNTERS}
+        counters = (name for name in self.data if name in COUNTERS or name in _DEFERRALS)
+        return {name: round(sum(self.data[name]), 3) for name in counters}
 
     @override
     def is_empty(self) -> bool:
@@ -73,6 +76,8 @@ class AkvPromMetrics(KVConnectorPromMetrics):
         self._histograms = {
             name: create(Histogram, name, text, buckets=LATENCY_BUCKETS) for name, text in HISTOGRAMS.items()
         }
+        text = "Seconds for which akv has deferred requests, summed over the requests, by reason."
+        self._deferred = create(Counter, "deferred_seconds", text, "reason")
         text = "1 for the current digest of each fingerprint part. Engines share blocks if all are equal."
         self._fingerprint = create(Gauge, _FINGERPRINT, text, "part", "digest")
         self._exported: dict[int, Mapping[str, str]] = {}
@@ -83,6 +88,8 @@ class AkvPromMetrics(KVConnectorPromMetrics):
         for name, samples in transfer_stats_data.items():
             if name in self._counters:
                 self._counters[name].labels(*labels).inc(sum(samples))
+            elif name in _DEFERRALS:
+                self._deferred.labels(*labels, _DEFERRALS[name].value).inc(sum(samples))
             elif name in self._histograms:
                 for sample in samples:
                     self._histograms[name].labels(*labels).observe(sample)

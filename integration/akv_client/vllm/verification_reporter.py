@@ -23,7 +23,7 @@ from akv_client.vllm import compat
 from akv_client.vllm.chunks.geometry import Geometry
 from akv_client.vllm.messages import Siblings
 from akv_client.vllm.request_keys import RequestKeys
-from akv_client.vllm.restore.lookups import Search
+from akv_client.vllm.restore.record import Record
 
 
 class VerificationReporter:
@@ -71,12 +71,13 @@ class VerificationReporter:
         if salt := VerificationSalt.parse(request.cache_salt):
             self._salts[request.request_id] = salt
 
-    def record_hit(self, search: Search, other_tokens: int) -> None:
+    def record_hit(self, record: Record, other_tokens: int) -> None:
         """Record the sources of a verification request's cached tokens, at its first block allocation.
 
         `other_tokens` is the number of tokens that other connectors load.
         """
-        request_id = search.request.request_id
+        request_id = record.request.request_id
+        search = record.search
         if request_id in self._salts:
             self._has_new_survey |= self._salts[request_id].is_survey
             self._sources.setdefault(request_id, TokenSources(search.on_device, other_tokens, search.loaded))
@@ -93,24 +94,23 @@ class VerificationReporter:
 
     def finish(
         self,
-        request: Request,
-        search: Search | None,
+        record: Record,
         parts: Mapping[str, str],
         storing: Iterable[RequestKeys],
     ) -> VerificationReport | None:
         """Return the report for a finished request, or None if it is not a verification request.
 
         Args:
-            request: The finished request.
-            search: The latest attempt to restore the request, if any.
+            record: The finished request.
             parts: The parts of the engine's fingerprint.
             storing: The requests that have unfinished stores.
         """
+        request = record.request
         salt = self._salts.pop(request.request_id, None)
         if salt is None:
             return None
         sources = self._sources.pop(request.request_id, TokenSources())
-        has_failed = search is not None and search.has_failed
+        has_failed = record.search.has_failed
         others = (keys.verification_salt for keys in storing if keys.request is not request)
         return VerificationReport(
             engine=replace(self._engine, fingerprint={**parts, **self._engine.fingerprint}),

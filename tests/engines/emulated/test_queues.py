@@ -245,3 +245,16 @@ def test_work_per_step_is_linear_in_the_queue(testbed: EmulatedTestbed, layout: 
     metrics = engine.stats().metrics
     assert metrics["akv_hit_blocks"] == metrics["akv_lookup_blocks"]
     assert lines < len(prompts) ** 2 / 2
+
+
+def test_metric_names_what_requests_wait_for(testbed: EmulatedTestbed) -> None:
+    engine = testbed.engine(DENSE, options=ALWAYS_LOAD)
+    prompt = testbed.tokens(4 * CHUNK + 1)
+    engine.complete(prompt)
+    testbed.evict(engine)
+    with testbed.card_fault("retrieve delay ms=100"):
+        engine.complete_all([prompt] * 2)
+    metrics = engine.stats().metrics
+    assert metrics["akv_deferred_seconds_load"] > 0
+    assert metrics["akv_deferred_seconds_shared_load"] > 0
+    assert metrics["akv_deferred_seconds_card"] == 0

@@ -69,6 +69,7 @@ def check_restored_or_recomputed(testbed: VllmTestbed, server: VllmServer) -> No
             cached_tokens(server, prompt)
             assert testbed.affected_cards()
     assert server.metric("akv_load_bytes_total") > 0
+    assert server.metric("akv_deferred_seconds_total") > 0
 
 
 @pytest.mark.parametrize(("model", "ranks"), [("llama", 2), ("gemma3", 1), ("qwen3_next", 1)])

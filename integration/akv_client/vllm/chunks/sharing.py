@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from akv_client.vllm.chunks.geometry import Slice
 
@@ -30,11 +30,35 @@ def choose_writers(workers: Sequence[Worker]) -> dict[int, set[Slice]]:
     return dict(writers)
 
 
-def divides_loads(workers: Sequence[Worker]) -> bool:
-    """Return True if the ranks that have a replicated slice each read a share of it, and broadcast the share.
+class Readers(NamedTuple):
+    """How an engine's workers read a load.
 
-    Such ranks must be on one node. Otherwise the model would wait for broadcasts over the network, and each
-    node's cache would evict the values that the other nodes read.
+    Attributes:
+        workers: The number of the engine's workers, each of which takes part in every load.
+        divide_loads: True if the ranks that have a replicated slice each read a share of it, and broadcast
+            that share.
+        per_load: The number of ranks that divide a load, or 1 if loads are not divided.
+        block_bytes: For each group, the most bytes that any `per_load` such ranks read for one block.
+    """
+
+    workers: int
+    divide_loads: bool
+    per_load: int
+    block_bytes: Mapping[int, int]
+
+
+def choose_readers(workers: Sequence[Worker], tensor_ranks: int) -> Readers:
+    """Decide how the workers of an engine with this tensor parallel size read a load."""
+    divide_loads = _can_divide_loads(workers)
+    per_load = tensor_ranks if divide_loads else 1
+    return Readers(len(workers), divide_loads, per_load, _read_bytes(workers, per_load))
+
+
+def _can_divide_loads(workers: Sequence[Worker]) -> bool:
+    """Return True if some ranks can broadcast, and the ranks of each broadcast are on one node.
+
+    Otherwise the model would wait for broadcasts over the network, and each node's cache would evict the
+    values that the other nodes read.
     """
     broadcast = {kv_slice for worker in workers if worker.can_broadcast for kv_slice in worker.block_bytes}
     nodes: dict[Slice, set[str]] = defaultdict(set)
@@ -44,13 +68,7 @@ def divides_loads(workers: Sequence[Worker]) -> bool:
     return bool(nodes) and all(len(names) == 1 for names in nodes.values())
 
 
-def read_bytes(workers: Sequence[Worker], readers: int) -> Mapping[int, int]:
-    """Return, for each group, the most bytes that a set of ranks reads for one block.
-
-    Args:
-        workers: All workers of the engine.
-        readers: The size of a set: the number of ranks that divide a load, or 1 if loads are not divided.
-    """
+def _read_bytes(workers: Sequence[Worker], readers: int) -> Mapping[int, int]:
     largest: Counter[int] = Counter()
     for worker in workers:
         sizes: Counter[int] = Counter()

@@ -6,65 +6,76 @@ loads fill the device, vLLM therefore preempts running requests instead.
 
 from __future__ import annotations
 
-from vllm.config import VllmConfig
-from vllm.v1.core.block_pool import BlockPool
-from vllm.v1.request import Request, RequestStatus
+from collections.abc import Callable
 
-from akv_client.vllm import compat
 from akv_client.vllm.restore.admission import DeviceAdmission
-
-
-def holds_blocks(request: Request) -> bool:
-    """Return True if a request is running, or waits with blocks, as it does during and after a load."""
-    return request.status is RequestStatus.RUNNING or bool(request.num_computed_tokens)
+from akv_client.vllm.restore.record import Record
 
 
 class Occupancy:
-    """Tracks the requests that hold device blocks. Use only on the scheduler's thread."""
+    """Tracks the requests that hold device blocks. Use only on the scheduler's thread.
 
-    def __init__(self, config: VllmConfig, device: DeviceAdmission, pool: BlockPool) -> None:
-        self._config = config
-        self._device = device
-        self._pool = pool
-        [active_limit] = compat.settings(config.scheduler_config, "max_num_active_seqs")
-        self._batch_size: int = active_limit or config.scheduler_config.max_num_seqs
-        self._holders: set[Request] = set()
-        self._restoring: set[Request] = set()  # The holders that have not run since akv offered them a hit.
+    Args:
+        device: The sizes of the device and of the requests.
+        free_blocks: Returns the number of the device's free blocks.
+        batch_size: The most requests that vLLM runs at once.
+        reserves_prompts: True if vLLM admits a request only if its whole prompt fits.
+    """
+
+    def __init__(
+        self,
+        device: DeviceAdmission,
+        free_blocks: Callable[[], int],
+        batch_size: int,
+        *,
+        reserves_prompts: bool,
+    ) -> None:
+        self.device = device
+        self._free_blocks = free_blocks
+        self._batch_size = batch_size
+        self._reserves_prompts = reserves_prompts
+        self._holders: set[Record] = set()
         self._growth: int | None = None  # This step's sum of `_growth_of` over the holders, once needed.
 
-    def add(self, request: Request, *, is_restore: bool) -> None:
+    def add(self, record: Record, *, is_restore: bool) -> None:
         """Record that vLLM has given blocks to a request."""
-        if is_restore:
-            self._restoring.add(request)
-        if request not in self._holders:
-            self._holders.add(request)
+        record.is_restoring |= is_restore
+        if record not in self._holders:
+            self._holders.add(record)
             if self._growth is not None:
-                self._growth += self._growth_of(request)
+                self._growth += self._growth_of(record)
 
-    def remove(self, request: Request) -> None:
-        """Forget a finished or preempted request."""
-        self._holders.discard(request)
-        self._restoring.discard(request)
+    def remove(self, record: Record) -> None:
+        """Forget a request that no longer holds blocks."""
+        self._holders.discard(record)
+        record.is_restoring = False
 
     def end_step(self) -> None:
         self._growth = None
-        # vLLM frees the blocks of a load that has failed completely, without telling the connector.
-        self._holders = set(filter(holds_blocks, self._holders))
-        self._restoring.intersection_update(self.waiting() if self._restoring else ())
+        # This filter makes no calls, because it visits every running request in every step.
+        unsettled = [
+            each for each in self._holders if each.is_restoring or not each.request.num_computed_tokens
+        ]
+        for record in unsettled:
+            # vLLM frees the blocks of a load that has failed completely, without telling the connector.
+            if not record.holds_blocks:
+                self.remove(record)
+            elif record.is_running:
+                record.is_restoring = False
 
-    def waiting(self) -> list[Request]:
+    def waiting(self) -> list[Record]:
         """Return the requests that hold blocks and are not running."""
-        return [request for request in self._holders if request.status is not RequestStatus.RUNNING]
+        return [record for record in self._holders if not record.is_running]
 
-    def is_too_large(self, request: Request, on_device: int) -> bool:
+    def is_too_large(self, record: Record) -> bool:
         """Return True if vLLM is certain to find too few blocks for a request, whatever akv offers."""
-        if not self._config.scheduler_config.scheduler_reserve_full_isl:
+        if not self._reserves_prompts:
             return False
-        full = (group for group in self._device.geometry.groups.values() if not group.is_trailing)
-        needed = sum((request.num_tokens - on_device) // group.block_tokens for group in full)
-        return bool(needed > self._pool.get_num_free_blocks())
+        tokens = record.request.num_tokens - record.search.on_device
+        full = (group for group in self.device.geometry.groups.values() if not group.is_trailing)
+        return bool(sum(tokens // group.block_tokens for group in full) > self._free_blocks())
 
-    def has_room(self, request: Request, *, is_restore: bool) -> bool:
+    def has_room(self, record: Record, *, is_restore: bool) -> bool:
         """Return False if admitting a request could make vLLM preempt another request because of a restore.
 
         If more requests hold blocks than the batch has places, a restored request may have to wait until a
@@ -72,16 +83,17 @@ class Occupancy:
         request that is being restored. A request that has a place needs no more room than without akv.
         """
         has_place = len(self._holders) < self._batch_size
-        if has_place or not (is_restore or self._restoring):
+        if has_place or not (is_restore or any(other.is_restoring for other in self._holders)):
             return True
         if self._growth is None:
             self._growth = sum(map(self._growth_of, self._holders))
-        if self._growth + self._growth_of(request) <= self._pool.get_num_free_blocks():
+        if self._growth + self._growth_of(record) <= self._free_blocks():
             return True
         # Waiting helps only if another request will end. A session with streaming input may pause for ever.
-        return all(other is request or other.resumable for other in self._holders)
+        return all(other is record or other.request.resumable for other in self._holders)
 
-    def _growth_of(self, request: Request) -> int:
+    def _growth_of(self, record: Record) -> int:
         """Return the further blocks that a request needs for its longest possible reply."""
-        peak = self._device.peak_blocks(request.num_prompt_tokens + request.max_tokens)
-        return max(0, peak - self._device.peak_blocks(request.num_computed_tokens))
+        request = record.request
+        peak = self.device.peak_blocks(request.num_prompt_tokens + request.max_tokens)
+        return max(0, peak - self.device.peak_blocks(request.num_computed_tokens))

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from akv_client.vllm.chunks.geometry import Slice
-from akv_client.vllm.chunks.sharing import choose_writers, divides_loads, read_bytes
+from akv_client.vllm.chunks.sharing import Readers, choose_readers, choose_writers
 
 LATENTS = Slice(group=0)
 
@@ -30,18 +30,16 @@ def test_each_node_writes_a_replicated_slice_once() -> None:
     assert writers == {0: {LATENTS, draft(0)}, 1: {draft(1)}, 2: {LATENTS, draft(2)}, 3: {draft(3)}}
 
 
-def test_only_ranks_on_one_node_divide_a_load() -> None:
-    assert divides_loads(workers_on("aaaa"))
-    assert not divides_loads(workers_on("aabb"))
+def test_ranks_on_one_node_read_a_replicated_slice_once() -> None:
+    assert choose_readers(workers_on("aaaa"), 4) == Readers(4, True, per_load=4, block_bytes={0: 100 + 4 * 7})
+
+
+def test_ranks_on_two_nodes_each_read_all_of_their_slices() -> None:
+    assert choose_readers(workers_on("aabb"), 4) == Readers(4, False, per_load=1, block_bytes={0: 100 + 7})
 
 
 def test_stage_without_broadcasts_does_not_prevent_those_of_another_stage() -> None:
     states = [Worker(4 + rank, node, {Slice(1, stage=1): 9}, False) for rank, node in enumerate("bbcc")]
-    workers = workers_on("aaaa") + states
-    assert divides_loads(workers)
-    assert not divides_loads(states)
-    assert read_bytes(workers, readers=4) == {0: 100 + 4 * 7, 1: 4 * 9}
-
-
-def test_each_rank_of_an_undivided_load_reads_all_of_its_slices() -> None:
-    assert read_bytes(workers_on("aabb"), readers=1) == {0: 107}
+    assert not choose_readers(states, 4).divide_loads
+    readers = choose_readers(workers_on("aaaa") + states, 4)
+    assert readers == Readers(8, True, per_load=4, block_bytes={0: 100 + 4 * 7, 1: 4 * 9})

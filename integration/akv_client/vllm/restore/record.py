@@ -1,0 +1,183 @@
+"""The record that holds one request's restore state, from its arrival until it finishes.
+
+    with a hit:     SEARCHING -> QUEUED -> LOADING -> READY -> COMPUTING
+    without a hit:  SEARCHING -> READY -> COMPUTING
+
+`RestorePlanner` owns the records. The other classes of this package keep only queues of records, and their
+own lookups and jobs in flight. Positions are in tokens.
+"""
+
+from __future__ import annotations
+
+import enum
+import sys
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, NamedTuple
+
+from akv_client.restore.rule import Verdict
+from akv_client.transfer.rate import Rate
+from akv_client.values import LoadMiss
+from akv_client.vllm.chunks.lookup import Found
+
+if TYPE_CHECKING:
+    from vllm.v1.request import Request
+
+    from akv_client.vllm.request_keys import RequestKeys
+
+
+class State(enum.Enum):
+    """The stages of a request."""
+
+    SEARCHING = enum.auto()  # Waiting for the result of the lookup.
+    QUEUED = enum.auto()  # Has a hit, and is waiting for earlier loads from the card or for device blocks.
+    LOADING = enum.auto()  # The workers are reading the hit from the card.
+    READY = enum.auto()  # Waiting for vLLM to schedule the request.
+    COMPUTING = enum.auto()  # Running prefill or decode on the GPU.
+
+
+class Deferral(enum.Enum):
+    """What a request waits for while akv defers it. The values label the metric `deferred_seconds`."""
+
+    KEYS = "keys"  # A hash of its media, or the workers' report of their weights.
+    LOOKUP = "lookup"  # Its first lookup.
+    REFRESH = "refresh"  # A lookup of the chunks that were stored while the request was queued.
+    CARD = "card"  # The loads ahead of its hit on the card.
+    LOAD = "load"  # Its own load.
+    SHARED_LOAD = "shared_load"  # Another request's load of the same prefix.
+    PREFILL_BLOCKS = "prefill_blocks"  # The device blocks that the restored requests need for their prefill.
+    REPLY_BLOCKS = "reply_blocks"  # The device blocks that the admitted requests need for their replies.
+    OLDER_REQUEST = "older_request"  # An older or restored request, which must run first.
+    QUEUE = "queue"  # A deferred request ahead of it, which keeps its turn.
+    BACKLOG = "backlog"  # Its turn for a lookup or a decision, which a step makes for the queue's front only.
+
+    @property
+    def statistic(self) -> str:
+        """The name under which `Stats` collects the seconds that requests have waited for this reason."""
+        return f"deferred_seconds_{self.value}"
+
+
+class CardHit(NamedTuple):
+    """The part of a prompt that a request loads from one card.
+
+    Attributes:
+        size: The bytes that one worker reads, or that the workers who divide the load read together.
+        span: The token positions to restore.
+        is_divisible: True if vLLM can use the prefix that has already arrived when the load is cancelled.
+    """
+
+    card: int
+    size: int
+    span: range
+    is_divisible: bool
+
+
+@dataclass
+class Search:
+    """One attempt to restore a request. Another begins if the request is preempted or its keys change.
+
+    Attributes:
+        is_identified: False until the request's keys are known.
+        keys: The request's keys, or None if they are unknown or the request bypasses akv.
+        found: The result of the latest lookup. A lookup that is absent, pending or failed counts as a miss.
+        fresh_until: The time at which `found` becomes stale, or None if no lookup has started.
+        on_device: The length of the hit in vLLM's prefix cache, as of the latest offer.
+        loaded: The number of tokens in the request's load, or 0 if there is no load or it was stopped.
+        requested: Like `loaded`, but kept if the load is stopped, because vLLM may use its first part.
+        miss_reason: The reason to report if the request recomputes chunks that the lookup found.
+        verdict: The decision to recompute the hit, or else the latest decision to load it.
+        fallback: The position up to which the request may still load after `give_up`.
+    """
+
+    is_identified: bool = False
+    keys: RequestKeys | None = None
+    found: Found = field(default_factory=Found)
+    fresh_until: float | None = None
+    on_device: int = 0
+    loaded: int = 0
+    requested: int = 0
+    miss_reason: LoadMiss = LoadMiss.UNUSABLE
+    verdict: Verdict | None = None
+    fallback: int = 0
+
+    def hashes(self) -> list[bytes]:
+        """Return the hashes of the request's chunks, or an empty list if the request has no keys."""
+        return self.keys.hashes() if self.keys else []
+
+    def give_up(self, span: range, reason: LoadMiss) -> None:
+        """Give up loading `span`. If `span` ends on a peer, the request may still load the local prefix."""
+        self.miss_reason = reason
+        self.fallback = self.found.own_hit if self.found.own_hit < span.stop else 0
+
+    @property
+    def has_given_up(self) -> bool:
+        return self.miss_reason is not LoadMiss.UNUSABLE
+
+    @property
+    def has_failed(self) -> bool:
+        return self.miss_reason is LoadMiss.FAILED
+
+
+@dataclass(eq=False)
+class Record:
+    """A request and its restore state.
+
+    Attributes:
+        is_forced: True if the hit is loaded even when recomputing would be faster. This applies to
+            verification requests, and with the option `always_load`.
+        max_load_tokens: The client's limit on the length of a load.
+        deferral: The reason why akv deferred the request at its latest offer, if it did.
+        prefill: The positions that are neither computed nor expected from a cache.
+        parts: The parts of the hit that have not been loaded, in the order of reading. A hit has two parts if
+            it continues on a peer. Empty unless the request is QUEUED or LOADING.
+        remaining: The bytes of the first of `parts` that have not been loaded yet.
+        accepted: By card, the throughput at the last decision to load from that card.
+        held_since: The time at which the request's prefill was first delayed for an older request.
+        is_restoring: True if vLLM has given the request blocks for a hit, and has not run the request since.
+        is_abandoned: True if the request's load was stopped, and the request has not run since.
+        needs_fallback: True if vLLM must be told to allow another load, for the request's local prefix.
+    """
+
+    request: Request
+    is_forced: bool = False
+    max_load_tokens: int = sys.maxsize
+    state: State = State.SEARCHING
+    deferral: Deferral | None = None
+    search: Search = field(default_factory=Search)
+    prefill: range = range(0)
+    parts: tuple[CardHit, ...] = ()
+    remaining: int = 0
+    accepted: dict[int, Rate] = field(default_factory=dict)
+    held_since: float | None = None
+    is_restoring: bool = False
+    is_abandoned: bool = False
+    needs_fallback: bool = False
+
+    @property
+    def is_running(self) -> bool:
+        return bool(self.request.status.name == "RUNNING")
+
+    @property
+    def holds_blocks(self) -> bool:
+        """True if the request is running, or waits with blocks, as it does during and after a load."""
+        return bool(self.request.num_computed_tokens) or self.is_running
+
+    @property
+    def is_in_local_prefix(self) -> bool:
+        """True if the hit continues on a peer, and its local prefix has not arrived yet."""
+        return len(self.parts) > 1
+
+    def remaining_on(self, card: int) -> int:
+        """Return the bytes that the request has yet to load from a card."""
+        if self.parts[0].card == card:
+            return self.remaining
+        return self.parts[-1].size if self.parts[-1].card == card else 0
+
+    def at_stake(self, part: CardHit) -> range:
+        """Return the additional positions that the request would compute if `part` were cancelled now."""
+        arrived = len(part.span) * (part.size - self.remaining_on(part.card)) // part.size
+        usable = arrived if part.is_divisible else 0
+        return range(part.span.start + usable, self.parts[-1].span.stop)
+
+    def resume_at(self, position: int) -> None:
+        """Start the prefill at `position`, but always include the last token, which vLLM must compute."""
+        self.prefill = range(min(position, self.prefill.stop - 1), self.prefill.stop)
