@@ -51,6 +51,12 @@ def test_known_models(name: str, bytes_per_token: float, checkpoint_bytes: int) 
     assert layout.checkpoint_bytes == checkpoint_bytes
 
 
+@pytest.mark.parametrize("ranks", [1, 8])
+def test_mla_beside_recurrent_layers_is_stored_once(ranks: int) -> None:
+    layout = layout_of("Kimi-K3", tensor_parallel_size=ranks, checkpoint_interval=0)
+    assert layout.bytes_per_token == 24 * 576 * 2
+
+
 @pytest.mark.parametrize(
     ("name", "settings", "block_tokens"),
     [
