@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from bench.vllm.emulated.config import Gpu
-from bench.vllm.emulated.layouts import DENSE, LAYOUTS, VOCABULARY, WINDOW
+from bench.vllm.emulated.layouts import DENSE, LAYOUTS, MLA_WITH_DRAFT, MLA_WITH_STATES, VOCABULARY, WINDOW
 from bench.vllm.server import offloading_config
 from tests.support.emulated_testbed import FULL_STAGING, EmulatedTestbed
 
@@ -24,6 +24,8 @@ HISTORY_LAYOUTS = LAYOUTS | {
     # These window sizes are not multiples of the block size or the chunk size.
     "odd_window": WINDOW.with_config(sliding_window=150),
     "local": DENSE.with_config(model_type="llama4_text", num_hidden_layers=4, attention_chunk_size=160),
+    "mla_with_draft": MLA_WITH_DRAFT,
+    "mla_with_states": MLA_WITH_STATES,
 }
 MAX_TOKENS = 1536
 _MAX_REPLY = 300
@@ -36,6 +38,8 @@ _EXTRA_REQUESTS = 1000
 _SIZES = {
     "dense": (100, 192),
     "mla": (100, 192),
+    "mla_with_draft": (100, 192),
+    "mla_with_states": (60, 128),
     "window": (128, 96),
     "odd_window": (128, 96),
     "local": (180, 96),

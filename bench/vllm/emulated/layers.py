@@ -117,10 +117,10 @@ def register_layers(config: VllmConfig, gpu: Gpu) -> None:
             key_bytes = model.index_head_dim + _SCALE_BYTES
             indexer = DeepseekV32IndexerCache(key_bytes, torch.uint8, f"{name}.indexer", config.cache_config)
             layers[name] = _LatentAttention(config, indexer)
-        elif config.model_config.use_mla:
-            layers[name] = _LatentAttention(config, indexer=None)
         elif kind == "linear_attention":
             layers[name] = _LinearAttention(config, name, gpu.checkpoint_alignment)
+        elif config.model_config.use_mla and number != getattr(model, "draft_layer", None):
+            layers[name] = _LatentAttention(config, indexer=None)
         elif kind == "chunked_attention":
             layers[name] = _ChunkedAttention(config, name)
         else:

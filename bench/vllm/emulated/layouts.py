@@ -42,6 +42,9 @@ RECURRENT = DENSE.with_config(
     linear_conv_kernel_dim=4,
 )
 MLA = Layout({"model_type": "deepseek_v3", "num_hidden_layers": 2, "kv_lora_rank": 32, "qk_rope_head_dim": 8})
+# Like an EAGLE3 draft, the last layer has ordinary attention, but is in the KV cache group of the MLA layers.
+MLA_WITH_DRAFT = MLA.with_config(num_hidden_layers=3, num_key_value_heads=8, draft_layer=2)
+MLA_WITH_STATES = RECURRENT.with_config(**{**MLA.hf_config, "num_hidden_layers": 4}, linear_num_key_heads=4)
 DEEPSEEK_V32 = Layout(
     {**MLA.hf_config, "model_type": "deepseek_v32", "index_head_dim": 16, "index_topk": 2048}, block_size=64
 )

@@ -45,6 +45,8 @@ DIVIDED_LOAD_SCENARIOS = (
     Scenario("mla", ranks=2, stages=2, chunk_tokens=64),
     Scenario("deepseek_v32", ranks=4, chunk_tokens=128, synchronous=True),
     Scenario("deepseek_v4", ranks=2, chunk_tokens=1),
+    Scenario("mla_with_draft", ranks=2, chunk_tokens=64),
+    Scenario("mla_with_states", ranks=2, chunk_tokens=1),
 )
 RANDOM_SEEDS = range(100, 116)
 
