@@ -52,11 +52,16 @@ def test_healthy_server_passes_under_stress(engine: SglangServer) -> None:
     assert run_verify(url(engine), "--stress") == (ALONE | {"stress"}, {})
 
 
-def test_other_prompts_stay_on_the_device(testbed: EngineTestbed, engine: SglangServer) -> None:
-    prompt = testbed.tokens(70)  # Too short to be loaded from the cards.
-    engine.complete(prompt)
-    assert run_verify(url(engine), *ONE_LENGTH) == (ALONE, {})
-    assert engine.complete(prompt).cached_tokens == 64
+def test_other_prompts_stay_in_the_engines_cache(
+    testbed: EngineTestbed, fork_server: ForkServer, models: Path
+) -> None:
+    # The cache has room for all prompts of a test that takes further samples.
+    with SglangServer(testbed, fork_server, models / "llama", *FLAGS, "--max-total-tokens=8192") as engine:
+        wait_until_verified(testbed, engine.wait_ready())
+        prompt = testbed.tokens(70)  # Too short to be loaded from the cards.
+        engine.complete(prompt)
+        assert run_verify(url(engine), *ONE_LENGTH) == (ALONE, {})
+        assert engine.complete(prompt).cached_tokens == 64
 
 
 def test_busy_server_is_not_blamed(testbed: EngineTestbed, engine: SglangServer) -> None:
