@@ -88,6 +88,8 @@ class Dialogs:
         while self._recent and now - self._recent[0].created > _RECHECK_SECONDS:
             self._recent.popleft()
         for dialog in reversed(self._recent):
+            if dialog.hashes[0] != hashes[0]:  # This check rules out most dialogs without a call.
+                continue
             if is_prefix(dialog.hashes, hashes):
                 dialog.hashes = hashes
             if is_prefix(hashes, dialog.hashes):
