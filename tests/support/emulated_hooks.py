@@ -38,8 +38,8 @@ def log_checkpoints() -> None:
 
 
 def let_slow_machines_keep_up() -> None:
-    """Raise the time for which stores may block, so that a stalled machine does not look like a slow card."""
-    patch("akv_client.vllm.stores._MAX_BLOCKING_SECONDS", 10).start()
+    """Let the engine wait longer for stores, so that a stalled machine does not look like a slow card."""
+    patch("akv_client.vllm.stores._MAX_CREDIT_SECONDS", 60).start()
 
 
 def keep_hashes_in_the_tier() -> None:

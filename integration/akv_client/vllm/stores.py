@@ -2,8 +2,10 @@
 
 A store job takes references to its blocks in vLLM's block pool during the step that computes the blocks. The
 job is sent to the workers with a later step, so it does not matter in which order a model runner writes
-blocks and calls the connector within a step. If the engine needs the blocks of a store that waits for a slow
-card, the store is cancelled and releases them.
+blocks and calls the connector within a step.
+
+A store is overdue if its blocks are computed and it still waits for staging buffers. Once overdue stores have
+used up the engine's `_WaitCredit`, those whose blocks the engine needs are cancelled and release the blocks.
 """
 
 from __future__ import annotations
@@ -33,12 +35,14 @@ from akv_client.vllm.messages import WorkerReport
 from akv_client.vllm.request_keys import RequestKeys
 from akv_client.vllm.staging.jobs import Extent, Job
 
-# A store whose blocks the engine needs is cancelled this long after the blocks were computed. If the card
-# keeps up, the store releases its blocks sooner.
-_MAX_BLOCKING_SECONDS = 0.5
-# While stores occupy at most this fraction of the device's blocks, a busy engine does not cancel any store to
-# admit a waiting request.
-_HARMLESS_FRACTION = 1 / 32
+# The engine waits for overdue stores for `_MAX_CREDIT_SECONDS`, plus at most this fraction of the time. That
+# is enough for the bursts of a card that keeps up. Beyond that, the stores in the engine's way are cancelled.
+_WAIT_FRACTION = 1 / 100
+_MAX_CREDIT_SECONDS = 0.15
+# A step that lacks blocks wastes at most about this much time. A longer step is busy computing prompts.
+_DECODE_STEP_SECONDS = 0.02
+# With less than this fraction of the device's blocks free, the running requests will soon need more.
+_FEW_BLOCKS_FRACTION = 1 / 32
 
 
 @dataclass
@@ -100,6 +104,27 @@ class _Store:
         return bool(self.blocks) and is_left_alone
 
 
+class _WaitCredit:
+    """The time for which overdue stores may still delay the engine. Times are `time.monotonic()` values.
+
+    A cancelled store holds its blocks for a few more steps, so the credit can become negative.
+    """
+
+    def __init__(self, now: float) -> None:
+        self.seconds = _MAX_CREDIT_SECONDS
+        self._step_started_at = now
+        self._wasted_fraction = 0.0
+
+    def begin_step(self, now: float, wasted_fraction: float) -> None:
+        """Account for the previous step, and begin a step of which the stores waste `wasted_fraction`."""
+        duration = now - self._step_started_at
+        self.seconds = min(self.seconds + duration * _WAIT_FRACTION, _MAX_CREDIT_SECONDS)
+        wasted = min(duration, _DECODE_STEP_SECONDS) * self._wasted_fraction
+        self.seconds = max(self.seconds - wasted, -_MAX_CREDIT_SECONDS)
+        self._step_started_at = now
+        self._wasted_fraction = wasted_fraction
+
+
 class Stores:
     """Creates and tracks an engine's store jobs. Use only on the scheduler's thread. No method blocks.
 
@@ -135,6 +160,7 @@ class Stores:
         self._unsent: list[_Store] = []
         self._in_flight: set[bytes] = set()  # The hashes of the full-attention chunks in `_stores`.
         self._blocks_are_requested = False
+        self._credit = _WaitCredit(time.monotonic())
         self._announcer = Announcer(config, kv_config, geometry, pool.hash_block_size)
 
     @property
@@ -185,10 +211,13 @@ class Stores:
 
     def end_step(self, output: SchedulerOutput) -> None:
         """Create the jobs for the chunks that a step completes."""
+        chunk_tokens = self._geometry.chunk_tokens
         for request_id, tokens in output.num_scheduled_tokens.items():
             if source := self._sources.get(request_id):
                 source.computed = source.keys.request.num_computed_tokens + tokens
-                self._examine(source)
+                # Most decode steps complete no chunk. This check saves several calls per request.
+                if source.computed - source.computed % chunk_tokens > source.examined:
+                    self._examine(source)
                 if source.remote and source.computed > source.keys.request.num_prompt_tokens:
                     self._store_remote_chunks(source)
         if self._checkpointer.has_states:
@@ -198,7 +227,7 @@ class Stores:
             for (request_id, position), blocks in states.items():
                 source = self._sources.get(request_id)
                 self._checkpointer.record_state(request_id, position)
-                if source and position % self._geometry.chunk_tokens == 0 and position <= source.limit:
+                if source and position % chunk_tokens == 0 and position <= source.limit:
                     self._store_checkpoint(source, position, blocks)
 
     def _examine(self, source: _Source) -> None:
@@ -360,7 +389,7 @@ class Stores:
         return self._blocks_are_requested
 
     def take_cancelled(self, *, has_waiting: bool, is_idle: bool) -> set[int]:
-        """Cancel the stores that have held their device blocks for too long, and return their job numbers.
+        """Cancel the stores that may hold their device blocks no longer, and return their job numbers.
 
         Call once per step, after `take_jobs`.
 
@@ -368,28 +397,55 @@ class Stores:
             has_waiting: vLLM found no blocks for a waiting request in this step.
             is_idle: The step computes nothing.
         """
-        harmless = self._kv_config.num_blocks * _HARMLESS_FRACTION
-        occupied = sum(len(store.blocks) for store in self._stores.values() if store.occupies_blocks)
-        is_needed = self._blocks_are_requested or (has_waiting and (is_idle or occupied > harmless))
-        self._blocks_are_requested = False
-        # Older vLLM releases preempt without calling `has_pending_block_frees`, and a preemption cannot free
-        # blocks that a store references. So when few blocks are free, `_MAX_BLOCKING_SECONDS` applies to all
-        # stores.
-        may_preempt = not compat.WAITS_FOR_BLOCK_FREES and self._pool.get_num_free_blocks() < harmless
-        unsent = {store.job.number for store in self._unsent}
         now = time.monotonic()
-        cancelled = set()
-        for number, store in self._stores.items():
+        self._count_step(now)
+        unsent = {store.job.number for store in self._unsent}
+        sent = (store for number, store in self._stores.items() if number not in unsent)
+        overdue = [store for store in sent if store.blocks and store.computed_at < now]
+        self._credit.begin_step(now, self._wasted_fraction(overdue, has_waiting=has_waiting, is_idle=is_idle))
+        late = [store for store in overdue if now - store.computed_at > MAX_STORE_WAIT]
+        if self._credit.seconds <= 0:
+            late += self._in_the_way(overdue, has_waiting=has_waiting)
+        self._blocks_are_requested = False
+        cancelled = {store.job.number for store in late if not store.is_cancelled}
+        for store in late:
+            store.is_cancelled = True
+        return cancelled
+
+    def _count_step(self, now: float) -> None:
+        for store in self._stores.values():
             # vLLM has at most this many steps in flight, so the step that computed the blocks is complete.
             if store.steps == self._config.max_concurrent_batches:
                 store.computed_at = now
             store.steps += 1
-            is_in_the_way = may_preempt or (is_needed and store.occupies_blocks)
-            is_late = now - store.computed_at > (_MAX_BLOCKING_SECONDS if is_in_the_way else MAX_STORE_WAIT)
-            if is_late and store.blocks and not store.is_cancelled and number not in unsent:
-                store.is_cancelled = True
-                cancelled.add(number)
-        return cancelled
+
+    def _wasted_fraction(self, overdue: list[_Store], *, has_waiting: bool, is_idle: bool) -> float:
+        """Estimate the fraction of this step that the engine loses because of the `overdue` stores."""
+        if overdue and self._may_preempt():
+            return 1.0
+        occupied = sum(len(store.blocks) for store in overdue if store.occupies_blocks)
+        # While a running request waits for blocks, vLLM schedules no request behind it.
+        is_stalled = self._blocks_are_requested or (has_waiting and is_idle)
+        if occupied and is_stalled:
+            return 1.0
+        return occupied / self._kv_config.num_blocks if has_waiting else 0.0
+
+    def _in_the_way(self, overdue: list[_Store], *, has_waiting: bool) -> list[_Store]:
+        """Return the `overdue` stores whose blocks the engine needs now, or will need soon."""
+        if self._may_preempt():
+            return overdue
+        is_needed = self._blocks_are_requested or has_waiting or self._is_device_full()
+        return [store for store in overdue if is_needed and store.occupies_blocks]
+
+    def _may_preempt(self) -> bool:
+        """Return True if vLLM may soon preempt a request without calling `has_pending_block_frees`.
+
+        A preemption cannot free blocks that a store references, so vLLM would preempt further requests.
+        """
+        return not compat.WAITS_FOR_BLOCK_FREES and self._is_device_full()
+
+    def _is_device_full(self) -> bool:
+        return bool(self._pool.get_num_free_blocks() < self._kv_config.num_blocks * _FEW_BLOCKS_FRACTION)
 
     def reset_device(self, reset: Callable[[], bool]) -> bool:
         """Call `reset`, which is vLLM's reset of the prefix cache, and return True if it succeeded.
