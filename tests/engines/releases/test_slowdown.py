@@ -14,8 +14,8 @@ from tests.support.paths import REPO_ROOT
 from tests.support.vllm_testbed import BLOCK, RELEASES
 
 SLOW_CARD = 300e3  # In bytes per second. During a prefill, the GPU would compute at least 15 MB/s.
-# vLLM 0.26 schedules the requests that have waited for a lookup before preempted requests, whose cached
-# blocks are then evicted. That costs time even if akv stores nothing.
+# Before 0.31, vLLM schedules the requests that have waited for a lookup before preempted requests, whose
+# cached blocks are then evicted. That costs time even if akv stores nothing.
 MAX_SLOWDOWN_WITH_LOOKUPS = 1.1
 CONNECTOR = connector_config(**OPTIONS)
 FLAGS = {
