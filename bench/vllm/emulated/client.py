@@ -68,14 +68,17 @@ class Emulator(Process):
 
     Args:
         directory: Location of its socket and log. It must be private, because calls are pickled.
+        real_models: Run layouts that name an architecture of vLLM, on a fake H100, instead of the layouts
+            with hand-written layers.
     """
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, *, real_models: bool = False) -> None:
         self._socket = directory / "emulator.sock"
         search_path = [os.environ.get("PYTHONPATH"), str(Path(__file__).resolve().parents[3])]
         environment = _ENVIRONMENT | {"PYTHONPATH": os.pathsep.join(filter(None, search_path))}
         variables = [f"{name}={value}" for name, value in environment.items()]
-        server = [str(ENGINE_PYTHON), "-m", "bench.vllm.emulated.server", str(self._socket)]
+        module = "hopper_server" if real_models else "server"
+        server = [str(ENGINE_PYTHON), "-m", f"bench.vllm.emulated.{module}", str(self._socket)]
         super().__init__("emulator", ["/usr/bin/env", *variables, *server], directory / "emulator.log")
 
     @contextmanager
@@ -115,7 +118,10 @@ class Emulator(Process):
 
 
 @contextmanager
-def temporary_emulator() -> Iterator[Emulator]:
+def temporary_emulator(*, real_models: bool = False) -> Iterator[Emulator]:
     """Start an emulator in a directory that is deleted with it."""
-    with tempfile.TemporaryDirectory(prefix="akv-") as directory, Emulator(Path(directory)) as emulator:
+    with (
+        tempfile.TemporaryDirectory(prefix="akv-") as directory,
+        Emulator(Path(directory), real_models=real_models) as emulator,
+    ):
         yield emulator

@@ -11,10 +11,15 @@ from collections.abc import Mapping, Sequence
 
 import numpy as np
 import torch
+from typing_extensions import override
 from vllm.config import VllmConfig
 from vllm.v1.core.sched.output import SchedulerOutput
-from vllm.v1.core.single_type_kv_cache_manager import ChunkedLocalAttentionManager, SlidingWindowManager
-from vllm.v1.kv_cache_interface import KVCacheConfig, KVCacheSpec, MambaSpec, MLAAttentionSpec
+from vllm.v1.core.single_type_kv_cache_manager import (
+    ChunkedLocalAttentionManager,
+    CircularBufferManager,
+    SlidingWindowManager,
+)
+from vllm.v1.kv_cache_interface import AttentionSpec, KVCacheConfig, KVCacheSpec, MambaSpec, MLAAttentionSpec
 from vllm.v1.worker.utils import allocate_kv_cache, copy_kv_cache_blocks_inplace
 
 from bench.vllm.emulated.results import Stats, WrongKvError
@@ -23,12 +28,22 @@ from bench.vllm.emulated.sequence import Indices, Query, Words
 
 def _shard(config: VllmConfig, spec: KVCacheSpec) -> int:
     """Return the index of this rank's shard of a layer's heads. With too few heads, shards are replicated."""
-    rank: int = config.parallel_config.rank % config.parallel_config.tensor_parallel_size
+    ranks: int = config.parallel_config.tensor_parallel_size
+    rank: int = config.parallel_config.rank % ranks
+    return rank // max(1, ranks // _max_shards(config, spec))
+
+
+def _max_shards(config: VllmConfig, spec: KVCacheSpec) -> int:
+    """Return the number of ranks beyond which a layer is replicated. A layer in doubt counts as sharded."""
+    ranks: int = config.parallel_config.tensor_parallel_size
     if isinstance(spec, MambaSpec):
-        return rank
-    heads = 1 if isinstance(spec, MLAAttentionSpec) else config.model_config.get_total_num_kv_heads()
-    replicas: int = max(1, config.parallel_config.tensor_parallel_size // heads)
-    return rank // replicas
+        return 1 if spec.tp_replicated else ranks
+    assert isinstance(spec, AttentionSpec)
+    if spec.max_tp_shards:
+        return int(spec.max_tp_shards)
+    if isinstance(spec, MLAAttentionSpec):
+        return 1
+    return int(config.model_config.get_total_num_kv_heads()) if spec.num_kv_heads == 1 else ranks
 
 
 def _pattern(name: str, spec: KVCacheSpec, shard: int) -> Words:
@@ -66,22 +81,42 @@ class _Layer:
 class _AttentionLayer(_Layer):
     """Has an entry for each token or, if compressed, for each complete run of tokens."""
 
+    def __init__(
+        self, config: VllmConfig, kv_config: KVCacheConfig, group: int, name: str, cache: torch.Tensor
+    ) -> None:
+        super().__init__(config, kv_config, group, name, cache)
+        self._is_cached: bool = kv_config.kv_cache_groups[group].prefix_cacheable
+        self._replayed_tokens: int = max(each.prefix_replay_tokens for each in kv_config.kv_cache_groups)
+
     def forward(self, batch: Sequence[Query]) -> int:
         """Write the new entries, check the old ones, and return the number of checked bytes."""
         # All writes precede the checks, because a request may read a prefix that another request writes in
         # the same step.
-        for query in batch:
-            positions, blocks, rows = self._locate(query, query.start, query.end)
-            self.words[blocks, :, rows] = query.hashes[positions, None, None] ^ self._pattern
+        self._write(batch)
         return sum(self._check(query) for query in batch if query.is_checked and query.checks_prefix)
 
-    def _check(self, query: Query) -> int:
-        first = 0
+    def _write(self, batch: Sequence[Query]) -> None:
+        for query in batch:
+            positions, blocks, rows = self._locate(query, self._first_written(query), query.end)
+            self.words[blocks, :, rows] = query.hashes[positions, None, None] ^ self._pattern
+
+    def _first_written(self, query: Query) -> int:
+        """Return the query's first token with a new entry. A replay keeps the entries of its hit."""
+        if not query.replay_start or not self._is_cached:
+            return query.start
+        hit_end = query.replay_start + self._replayed_tokens
+        return min(max(query.start, hit_end), query.end)
+
+    def _first_read(self, query: Query) -> int:
         if isinstance(self._policy, SlidingWindowManager.Params):
-            first = max(0, query.start - self._policy.sliding_window + 1)
-        elif isinstance(self._policy, ChunkedLocalAttentionManager.Params):
-            first = query.start - query.start % self._policy.attention_chunk_size
-        positions, blocks, rows = self._locate(query, first, query.start)
+            first_held = 0 if self._is_cached else query.replay_start
+            return max(first_held, query.start - int(self._policy.sliding_window) + 1)
+        if isinstance(self._policy, ChunkedLocalAttentionManager.Params):
+            return query.start - query.start % int(self._policy.attention_chunk_size)
+        return 0
+
+    def _check(self, query: Query) -> int:
+        positions, blocks, rows = self._locate(query, self._first_read(query), self._first_written(query))
         found = self.words[blocks, :, rows]
         wrong = found != query.hashes[positions, None, None] ^ self._pattern
         if wrong.any():
@@ -100,6 +135,35 @@ class _AttentionLayer(_Layer):
         slots = entries // (run * ranks) * run + entries % run
         columns, rows = np.divmod(slots, self.words.shape[2])
         return (entries + 1) * ratio - 1, query.block_tables[self.group][columns], rows
+
+
+class _RingLayer(_AttentionLayer):
+    """Has one block per request, with the last tokens. They become the next entry of a compressed layer."""
+
+    def __init__(
+        self, config: VllmConfig, kv_config: KVCacheConfig, group: int, name: str, cache: torch.Tensor
+    ) -> None:
+        super().__init__(config, kv_config, group, name, cache)
+        specs = (spec for each in kv_config.kv_cache_groups for spec in each.kv_cache_specs.values())
+        self._ratio = max(int(spec.tokens_per_state) for spec in specs)
+
+    @override
+    def forward(self, batch: Sequence[Query]) -> int:
+        # The checks precede the writes, which wrap around.
+        checked = sum(self._check(query) for query in batch if query.is_checked)
+        self._write(batch)
+        return checked
+
+    @override
+    def _first_read(self, query: Query) -> int:
+        return query.start - query.start % self._ratio
+
+    @override
+    def _locate(self, query: Query, start: int, end: int) -> tuple[Indices, Indices, Indices]:
+        capacity = self.words.shape[2]
+        positions = np.arange(max(start, end - capacity), end)
+        [block] = query.block_tables[self.group]
+        return positions, np.full_like(positions, block), positions % capacity
 
 
 class _StateLayer(_Layer):
@@ -156,6 +220,8 @@ class KvCache:
                 cache = self.tensors[name]
                 if isinstance(spec, MambaSpec):
                     self._states.append(_StateLayer(config, kv_config, number, name, cache))
+                elif issubclass(group.manager_cls, CircularBufferManager):
+                    self._attention.append(_RingLayer(config, kv_config, number, name, cache))
                 else:
                     self._attention.append(_AttentionLayer(config, kv_config, number, name, cache))
 

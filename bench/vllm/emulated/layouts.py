@@ -20,6 +20,14 @@ class Layout:
     hf_config: Mapping[str, object]
     block_size: int = 32
 
+    @property
+    def is_real(self) -> bool:
+        """True if vLLM's class of an architecture creates the layers, and vLLM chooses the block size.
+
+        Such a layout needs `Emulator(real_models=True)`.
+        """
+        return "architectures" in self.hf_config
+
     def with_config(self, **changes: object) -> Layout:
         return replace(self, hf_config={**self.hf_config, **changes})
 

@@ -76,18 +76,23 @@ class HybridModel(Model):
         return tuple(dtypes)
 
 
+def has_real_layers(config: VllmConfig) -> bool:
+    """Return True if the architecture is one of vLLM's. `Model` then supplies only the weights."""
+    return config.model_config.architecture not in (Model.__name__, HybridModel.__name__)
+
+
 def write_model(directory: Path, config: EngineConfig) -> None:
     """Write the files by which vLLM configures the model, and a connector identifies it."""
     is_hybrid = "linear_num_key_heads" in config.layout.hf_config
     directory.mkdir(exist_ok=True)
-    hf_config = {
+    defaults = {
         "architectures": [HybridModel.__name__ if is_hybrid else Model.__name__],
         "vocab_size": VOCABULARY,
         "hidden_size": 256,
         "num_attention_heads": 8,
         "max_position_embeddings": MAX_TOKENS,
-        **config.layout.hf_config,
     }
+    hf_config = config.layout.hf_config if config.layout.is_real else {**defaults, **config.layout.hf_config}
     (directory / "config.json").write_text(json.dumps(hf_config))
     # The flag `checks` is stored as a weight, so that it changes the model's fingerprint. An engine without
     # checks stores meaningless blocks, which an engine with checks must not find.

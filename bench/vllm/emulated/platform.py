@@ -60,7 +60,7 @@ def create_vllm_config(config: EngineConfig, directory: Path) -> VllmConfig:
     write_model(directory, config)
     flags: dict[str, Any] = {
         **_FLAGS,
-        "block_size": config.layout.block_size,
+        "block_size": None if config.layout.is_real else config.layout.block_size,
         "num_gpu_blocks_override": config.blocks,
         # The class is never instantiated, but a connector may use its name to infer when the model runner
         # reports preemptions. See `Gpu.late_flush`.

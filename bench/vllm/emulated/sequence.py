@@ -29,6 +29,8 @@ class Query:
         checks_prefix: Whether this step checks the prefix's KV. A request's first step checks the restored
             KV, and its last step detects damage by stray copies. Checking in every step would take too long.
         is_checked: False if the KV that the request reads is exempt from all checks.
+        replay_start: The position from which the request recomputes the end of its hit, or 0. vLLM uses such
+            a bounded replay to rebuild the windows that it does not cache.
     """
 
     request_id: str
@@ -38,6 +40,7 @@ class Query:
     block_tables: list[Indices]
     checks_prefix: bool
     is_checked: bool
+    replay_start: int
 
 
 class RunningSequence:
@@ -55,6 +58,7 @@ class RunningSequence:
         self.computed: int = request.num_computed_tokens
         self._request_id = request.req_id
         self._is_shifted = is_shifted
+        self._replay_start: int = request.replay_start
         self._block_tables = [np.array(blocks, np.int64) for blocks in request.block_ids]
         self._weights: int | None = None
         self._known = len(request.prefill_token_ids)
@@ -79,7 +83,14 @@ class RunningSequence:
         end = self.computed + tokens
         checks_prefix = is_new or end == len(self._tokens) - 1
         return Query(
-            self._request_id, self.computed, end, self._hashes, self._block_tables, checks_prefix, is_checked
+            self._request_id,
+            self.computed,
+            end,
+            self._hashes,
+            self._block_tables,
+            checks_prefix,
+            is_checked,
+            self._replay_start,
         )
 
     def _generate(self, weights: int) -> None:

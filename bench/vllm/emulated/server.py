@@ -15,7 +15,7 @@ from pathlib import Path
 
 from bench.vllm.emulated.config import EngineConfig
 from bench.vllm.emulated.engine import Engine
-from bench.vllm.emulated.layouts import DENSE
+from bench.vllm.emulated.layouts import DENSE, Layout
 from bench.vllm.emulated.results import CollectiveError, WrongKvError
 
 
@@ -66,9 +66,9 @@ def _reap_engines(*_: object) -> None:
             pass
 
 
-def main(address: str) -> None:
+def main(address: str, first_layout: Layout = DENSE) -> None:
     # Run one engine before forking, because vLLM imports many modules only when an engine starts.
-    config = EngineConfig(DENSE, blocks=8, flags={"max_model_len": 64})
+    config = EngineConfig(first_layout, blocks=8, flags={"max_model_len": 64})
     Engine(config, Path(f"{address}.model")).complete([0])
     importlib.import_module("akv_client.vllm.connector")
     gc.unfreeze()

@@ -22,6 +22,8 @@ from vllm.v1.worker.worker_base import CompilationTimes
 from bench.vllm.emulated.broadcaster import Communicator, Interconnect
 from bench.vllm.emulated.device import Device
 from bench.vllm.emulated.layers import register_layers
+from bench.vllm.emulated.model import has_real_layers
+from bench.vllm.emulated.real_layers import keep_first_layers, register_real_layers
 from bench.vllm.emulated.runner import ModelRunner
 from bench.vllm.emulated.weights import Weights
 
@@ -91,9 +93,13 @@ class Worker:
             self.connector = kv_transfer_state._KV_CONNECTOR_AGENT
 
     def load_model(self) -> None:
-        register_layers(self.config, self.device.gpu)
+        if has_real_layers(self.config):
+            register_real_layers(self.config)
+            keep_first_layers(self.config)
+        else:
+            register_layers(self.config, self.device.gpu)
+            Platform.update_block_size_for_backend(self.config)
         self.weights = Weights(self.config)
-        Platform.update_block_size_for_backend(self.config)
 
     def reload_weights(self, version: int) -> None:
         self.weights.model.load_weights([("version", torch.tensor([version]))])

@@ -4,7 +4,7 @@ import json
 import sys
 from pathlib import Path
 
-from tests.support.vllm_planner import hopper
+from bench.vllm.emulated import hopper
 
 
 def main() -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from typing import Any
-from unittest.mock import MagicMock
 
 import torch
 from akv_client.vllm import compat
@@ -11,25 +10,30 @@ from akv_client.vllm.chunks.geometry import Geometry, Span, choose_chunk_tokens,
 from akv_client.vllm.layout import find_pages
 from akv_client.vllm.support import check_supported
 from vllm.config import KVTransferConfig, VllmConfig, set_current_vllm_config
-from vllm.distributed import parallel_state
 from vllm.distributed.kv_transfer.kv_connector.utils import get_current_attn_backends
 from vllm.engine.arg_utils import EngineArgs
-from vllm.model_executor.model_loader.utils import initialize_model
-from vllm.platforms import current_platform
-from vllm.utils.torch_utils import set_default_torch_dtype
 from vllm.v1.attention.backends.utils import get_supported_kv_cache_layouts, resolve_kv_cache_layout
 from vllm.v1.core.kv_cache_planning import get_global_kv_cache_groups, plan_kv_cache
 from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.worker.gpu.attn_utils import get_kv_cache_layer_configs
 from vllm.v1.worker.utils import allocate_kv_cache
 
-from tests.support.vllm_planner.hopper import WithoutMemory
+from bench.vllm.emulated.real_layers import register_real_layers
 
 _MEMORY_BYTES = 1 << 44
 
 
 def plan(flags: dict[str, Any]) -> dict[str, int]:
     """Return the chunks that the connector stores for an engine with these flags."""
+    return measure_chunks(*plan_engine(flags))
+
+
+def plan_engine(flags: dict[str, Any]) -> tuple[VllmConfig, KVCacheConfig]:
+    """Return the configuration and the KV cache of an engine's first worker.
+
+    Raises:
+        UnsupportedError: akv refuses the engine.
+    """
     connector = KVTransferConfig(
         kv_connector="OffloadingConnector", kv_connector_module_path="akv_client.vllm", kv_role="kv_both"
     )
@@ -41,13 +45,16 @@ def plan(flags: dict[str, Any]) -> dict[str, int]:
         kv_transfer_config=connector,
         **flags,
     ).create_engine_config()
-    _join_groups(config.parallel_config.tensor_parallel_size)
     with set_current_vllm_config(config):
         kv_config = _plan_cache(config)
         check_supported(config, kv_config)
-        layout = config.cache_config.get_resolved_kv_cache_layout()
-        caches = allocate_kv_cache(kv_config, torch.device("meta"), layout)
+    return config, kv_config
 
+
+def measure_chunks(config: VllmConfig, kv_config: KVCacheConfig) -> dict[str, int]:
+    """Return the length of a chunk, and the distinct bytes of all ranks in a chunk and in a checkpoint."""
+    layout = config.cache_config.get_resolved_kv_cache_layout()
+    caches = allocate_kv_cache(kv_config, torch.device("meta"), layout)
     groups = compat.cache_groups(config, kv_config)
     pages = find_pages(config, kv_config, caches)
     block_bytes = {kv_slice: sum(page.size for page in pages[kv_slice]) for kv_slice in pages}
@@ -71,20 +78,8 @@ def plan(flags: dict[str, Any]) -> dict[str, int]:
     }
 
 
-def _join_groups(ranks: int) -> None:
-    """Mock vLLM's process groups, with this process as the first tensor parallel rank."""
-    sizes = {"_WORLD": ranks, "_TP": ranks, "_EP": ranks, "_PP": 1, "_DP": 1, "_PCP": 1, "_DCP": 1}
-    for name, size in sizes.items():
-        group = MagicMock(world_size=size, rank=0, rank_in_group=0, is_first_rank=True, is_last_rank=True)
-        group.device_group.size.return_value = size
-        group.device_group.rank.return_value = 0
-        setattr(parallel_state, name, group)
-
-
 def _plan_cache(config: VllmConfig) -> KVCacheConfig:
-    with set_default_torch_dtype(config.model_config.dtype), torch.device("meta"), WithoutMemory():
-        initialize_model(config)
-    current_platform.update_block_size_for_backend(config)
+    register_real_layers(config)
     layers = get_kv_cache_layer_configs(config)
     layouts = get_supported_kv_cache_layouts(get_current_attn_backends(config))
     resolve_kv_cache_layout(config, [[layout.name for layout in layouts]], layers.values())
