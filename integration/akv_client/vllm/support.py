@@ -87,6 +87,8 @@ def _check_model(config: VllmConfig, kv_config: KVCacheConfig) -> None:
         raise UnsupportedError("a sliding window that covers only the reply", fix)
     if model.pooler_config and not model.is_prefix_caching_supported:
         raise UnsupportedError("pooling that needs every token's output", fix)
+    if model.is_encoder_decoder:
+        raise UnsupportedError("encoder-decoder models", fix)
     for cls in compat.unknown_caches(kv_config):
         raise UnsupportedError(f"a KV cache of the class {cls.__module__}.{cls.__name__}", fix)
 
