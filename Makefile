@@ -8,7 +8,7 @@ MAKEFLAGS += --no-print-directory
 # `make check` runs these suites, and .github/workflows/scheduled.yml runs each of them as a job of its own.
 ENGINE_SUITES := test-emulated test-vllm test-releases test-gpu-runner test-sglang
 ALL_SUITES := test-server test-dataplane test-cluster test-simulation test-faults test-fleet test-deploy \
-  $(ENGINE_SUITES) test-cuda test-fallback test-upgrade asan client-asan tsan tidy fuzz properties
+  $(ENGINE_SUITES) test-models test-cuda test-fallback test-upgrade asan client-asan tsan tidy fuzz properties
 # The command line may override SUITES. Only ALL_SUITES is declared phony, so that make refuses a misspelt name.
 SUITES := $(ALL_SUITES)
 
@@ -132,6 +132,10 @@ test-sglang: ## Real SGLang servers on CPU
 	@tools/setup e2e
 	@tools/setup-engines --all $(VLLM)
 	@$(ENGINE_PYTEST) tests/engines/sglang
+
+test-models: setup ## Every generative architecture of vLLM has the result that docs/models.md states; resumes from build/models
+	@tools/setup-engines $(VLLM)
+	@$(ALLOW_RELEASE) $(BIN)/python -m pytest -v -s --timeout 3600 tests/engines/models
 
 test-cuda: setup ## vLLM's CUDA build with production models at full size, on stand-ins for NVIDIA's libraries
 	@tools/setup-engines --cuda

@@ -30,6 +30,7 @@ jobs:
           - test-releases
           - test-gpu-runner
           - test-sglang
+          - test-models
           - test-cuda
           - test-fallback
           - test-upgrade

@@ -10,7 +10,8 @@ from typing import Any
 from unittest.mock import patch
 
 from akv_client.compat.hooks import wrap
-from akv_client.vllm.chunks.geometry import Slice
+from akv_client.vllm import compat
+from akv_client.vllm.chunks.geometry import Geometry, Slice
 from akv_client.vllm.messages import Step
 from akv_client.vllm.request_keys import RequestIdentifier
 from akv_client.vllm.scheduler import AkvScheduler
@@ -174,3 +175,34 @@ def store_before_the_checksum() -> None:
 def store_after_an_adapter_changed() -> None:
     """A worker stores KV that it computed with other adapter files than the scheduler expected."""
     patch.object(WeightMonitor, "may_store", return_value=True).start()
+
+
+def forget_the_last_layer() -> None:
+    """The connector neither stores nor restores the last layer of each group."""
+
+    def without_last(layer_specs: Callable[..., dict[str, object]], *args: object) -> dict[str, object]:
+        return dict(list(layer_specs(*args).items())[:-1])
+
+    wrap(compat, "layer_specs", without_last)
+
+
+def store_sharded_layers_once() -> None:
+    """Every rank restores the first rank's heads."""
+    patch.object(compat, "layer_shards", return_value=1).start()
+
+
+def store_equal_layers_on_every_rank() -> None:
+    """Each rank stores its own copy of a replicated layer."""
+    patch.object(
+        compat, "layer_shards", lambda config, _: config.parallel_config.tensor_parallel_size
+    ).start()
+
+
+def restore_the_last_token_beside_a_ring() -> None:
+    """A hit covers a whole prompt, so vLLM steps back one token, and reads a ring that nobody has filled."""
+    patch.object(Geometry, "resumes_anywhere", new=True).start()
+
+
+def store_nothing() -> None:
+    """No request ever hits."""
+    patch.object(Stores, "_can_store", return_value=False).start()

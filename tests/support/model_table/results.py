@@ -1,0 +1,49 @@
+"""The results of an architecture."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+
+class NotProvenError(ValueError):
+    """akv neither serves an architecture correctly nor refuses it."""
+
+
+@dataclass(frozen=True)
+class Cache:
+    """The KV cache that vLLM plans for an architecture.
+
+    Attributes:
+        identity: Describes the KV groups in full, except for the names and numbers of their layers.
+            Architectures with the same identity share a run.
+        kinds: The kinds of layer, as the manual names them.
+        window: The tokens that fill the longest window, up to a limit, or 0.
+        blocks: A sufficient size of the device's KV cache.
+    """
+
+    identity: str
+    kinds: tuple[str, ...]
+    window: int
+    blocks: int
+
+
+@dataclass(frozen=True)
+class Proven:
+    """`run` names the architecture on which the KV groups were stored and restored."""
+
+    kinds: tuple[str, ...]
+    run: str
+
+
+@dataclass(frozen=True)
+class Refused:
+    by: str
+    reason: str
+
+
+@dataclass(frozen=True)
+class NotBuilt:
+    reason: str
+
+
+Result = Proven | Refused | NotBuilt
