@@ -6,13 +6,16 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 import vllm
-from vllm.config import ParallelConfig, VllmConfig, get_current_vllm_config
+from vllm.config import ModelConfig, ParallelConfig, VllmConfig, get_current_vllm_config
+from vllm.logger import init_logger
 from vllm.platforms import current_platform
 from vllm.v1.kv_cache_interface import KVCacheConfig
 
-from akv_client.vllm import compat
+from akv_client.vllm import compat, proven_architectures
 from akv_client.vllm.messages import Siblings
 from akv_client.vllm.transfer_config import refuse_cpu_tier
+
+logger = init_logger("vllm.akv")
 
 _MODULE_PATH = "kv_connector_module_path"
 
@@ -91,6 +94,17 @@ def _check_model(config: VllmConfig, kv_config: KVCacheConfig) -> None:
         raise UnsupportedError("encoder-decoder models", fix)
     for cls in compat.unknown_caches(kv_config):
         raise UnsupportedError(f"a KV cache of the class {cls.__module__}.{cls.__name__}", fix)
+
+
+def warn_if_unproven(model: ModelConfig) -> None:
+    """Advise `akv verify`, unless the manual lists the model's architecture as proven with this release."""
+    is_proven_release = compat.RELEASE == proven_architectures.RELEASE
+    if not is_proven_release or model.architecture not in proven_architectures.ARCHITECTURES:
+        logger.warning(
+            "akv: %s is not proven with vLLM 0.%d; run `akv verify` to check its restored KV",
+            model.architecture,
+            compat.RELEASE,
+        )
 
 
 def find_siblings() -> Siblings:
