@@ -4,7 +4,7 @@
 # are not part of config.json:
 #
 #   models        The names by which users know the models. Every entry needs this key.
-#   like          The model type whose defaults complete the entry. Use it if only remote code has the class.
+#   like          The model type whose defaults complete the entry, if its own class is remote or lacks them.
 #   text_only     Mock the tokenizer and processors, and omit the media encoders that fail to build.
 #   mocks         The packages that the model imports, and that are not installed.
 #   answers       By dotted name, the functions to replace, with their results. They must not shape the KV cache.
