@@ -48,6 +48,9 @@ class Checkpointer:
 
     def __init__(self, config: VllmConfig, hash_tokens: int, geometry: Geometry, interval: int) -> None:
         self.has_states = any(group.kind is Kind.STATE for group in geometry.groups.values())
+        self._keeps_reply_end = any(
+            group.kind in (Kind.STATE, Kind.LOCAL) for group in geometry.groups.values()
+        )
         self._geometry = geometry
         interval = getattr(config.cache_config, "prefix_cache_retention_interval", None) or interval
         self._interval = round_up(interval or config.model_config.max_model_len + 1, geometry.chunk_tokens)
@@ -109,14 +112,15 @@ class Checkpointer:
         if progress := self._progress.get(request_id):
             progress.latest = max(progress.latest, position)
 
-    def last_state(self, request: Request) -> int | None:
-        """Return the last chunk boundary that a finished request has decoded, if the model `has_states`.
+    def reply_end(self, request: Request) -> int | None:
+        """Return the last chunk boundary that a finished request has decoded, if it can be a checkpoint.
 
-        From 0.36, vLLM keeps the state at that position in the block table, for the conversation's next turn.
-        A boundary within a prefill does not count, because its block may hold the state of an earlier token.
+        From 0.36, vLLM keeps the recurrent state at that position in the block table, for the conversation's
+        next turn. The blocks of local attention are still there too, unlike those of a sliding window. A
+        boundary within a prefill does not count, because its block may hold the state of an earlier token.
         """
         progress = self._progress.get(request.request_id)
-        if not self.has_states or progress is None:
+        if not self._keeps_reply_end or progress is None:
             return None
         computed = request.num_computed_tokens - request.num_in_flight_tokens
         position = round_down(computed, self._geometry.chunk_tokens)

@@ -199,14 +199,14 @@ class Stores:
     def remove(self, request_id: str, *, has_blocks: bool) -> None:
         """Stop creating store jobs for a finished or preempted request.
 
-        If the request still `has_blocks`, its last chunks and recurrent states are stored first.
+        If the request still `has_blocks`, its last chunks and its last checkpoint are stored first.
         """
         source = self._sources.pop(request_id, None)
         if source and has_blocks:
             # Exclude rejected draft tokens, which vLLM has subtracted from `num_computed_tokens` by now.
             source.computed = min(source.computed, source.keys.request.num_computed_tokens)
             self._examine(source)
-            self._store_last_state(source)
+            self._store_reply_end(source)
             self._store_remote_chunks(source)
 
     def end_step(self, output: SchedulerOutput) -> None:
@@ -288,8 +288,8 @@ class Stores:
         if self._create_job(source, blocks):
             source.checkpoint = position
 
-    def _store_last_state(self, source: _Source) -> None:
-        position = self._checkpointer.last_state(source.keys.request)
+    def _store_reply_end(self, source: _Source) -> None:
+        position = self._checkpointer.reply_end(source.keys.request)
         if position is None or position > source.examined:
             return
         states = {

@@ -77,9 +77,7 @@ def _saved_tokens(engine: Engine, prompt: list[int]) -> int:
 def _check_hit(case: str, hit: int, own_hit: int, chunk_tokens: int) -> None:
     # A model with only recurrent layers has no prefix by which vLLM or akv could notice a branch.
     may_miss = case == _BRANCH and not own_hit
-    # vLLM caches every block of chunked attention, whereas akv has no checkpoint in a short reply.
-    max_loss = chunk_tokens if case == _NEXT_TURN else chunk_tokens - 1
-    if hit < max(chunk_tokens, own_hit - max_loss) and not may_miss:
+    if hit < max(chunk_tokens, own_hit - chunk_tokens + 1) and not may_miss:
         raise NotProvenError(
             f"{case}: akv restores {hit} tokens in chunks of {chunk_tokens}, and vLLM's own hit is {own_hit}"
         )
