@@ -18,20 +18,23 @@ HUNG_CARD = 1.0  # In bytes per second.
 OPTIONS = {"staging_bytes": 1}
 
 _TOKENS_PER_SECOND = 15_000
-_STEP_SECONDS = 0.012
-
-
-def gpu_seconds(tokens: int) -> float:
-    """Return the assumed duration of a step that computes `tokens` tokens."""
-    return _STEP_SECONDS + tokens / _TOKENS_PER_SECOND
 
 
 class MissLoad(NamedTuple):
-    """Requests that arrive together. Their lengths vary by half of the given averages."""
+    """Requests that arrive together. Their lengths vary by half of the given averages.
+
+    Attributes:
+        step_seconds: The duration of a step with few tokens.
+    """
 
     requests: int
     prompt_tokens: int
     reply_tokens: int
+    step_seconds: float = 0.012
+
+    def gpu_seconds(self, tokens: int) -> float:
+        """Return the assumed duration of a step that computes `tokens` tokens."""
+        return self.step_seconds + tokens / _TOKENS_PER_SECOND
 
     def generate(self) -> list[tuple[bytes, int]]:
         """Return each request's prompt, in which each byte is a token, and the length of its reply."""

@@ -22,7 +22,7 @@ from vllm.v1.core.sched.scheduler import Scheduler
 from bench.agents import virtual_time
 from bench.agents.client import SimulatedClient
 from bench.agents.clock import Clock
-from tests.support.miss_load import MissLoad, create_gateway, gpu_seconds
+from tests.support.miss_load import MissLoad, create_gateway
 
 _POLL_SECONDS = 0.001
 # Only this fraction of the generated tokens is timed. The rest depends on which long reply starts last, and
@@ -36,7 +36,7 @@ def _completed(*_: object) -> Future[None]:
     return future
 
 
-def _time_steps(clock: Clock) -> list[float]:
+def _time_steps(clock: Clock, load: MissLoad) -> list[float]:
     """Let each step take a GPU's time, during which vLLM schedules the next step. Copies take no time.
 
     Returns:
@@ -50,7 +50,7 @@ def _time_steps(clock: Clock) -> list[float]:
         step = original(*args)
         clock.sleep(max(0, busy_until - clock.now))
         tokens = step.total_num_scheduled_tokens
-        busy_until = clock.now + (gpu_seconds(tokens) if tokens else _POLL_SECONDS)
+        busy_until = clock.now + (load.gpu_seconds(tokens) if tokens else _POLL_SECONDS)
         token_times.extend([busy_until] * len(step.num_scheduled_tokens))
         return step
 
@@ -64,7 +64,7 @@ def _serve(arguments: dict[str, Any], load: MissLoad, card_rate: float) -> float
     clock = Clock()
     gateway = create_gateway(clock, card_rate)
     virtual_time.install(clock, lambda: SimulatedClient(clock, gateway))
-    token_times = _time_steps(clock)
+    token_times = _time_steps(clock, load)
     engine = LLM(**arguments)
     requests = load.generate()
     prompts = [{"prompt_token_ids": list(prompt)} for prompt, _ in requests]
@@ -74,7 +74,7 @@ def _serve(arguments: dict[str, Any], load: MissLoad, card_rate: float) -> float
     return token_times[int(_MEASURED_FRACTION * len(token_times))] - started_at
 
 
-def main(runs: list[dict[str, Any]], load: list[int], card_rate: float) -> None:
+def main(runs: list[dict[str, Any]], load: list[Any], card_rate: float) -> None:
     """Serve the load once for each of the `runs`, which are the arguments of an `LLM`."""
     results = []
     for arguments in runs:

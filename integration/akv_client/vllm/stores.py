@@ -5,7 +5,7 @@ job is sent to the workers with a later step, so it does not matter in which ord
 blocks and calls the connector within a step.
 
 A store is overdue if its blocks are computed and it still waits for staging buffers. Once overdue stores have
-used up the engine's `_WaitCredit`, those whose blocks the engine needs are cancelled and release the blocks.
+used up the engine's `_WaitCredit`, they are cancelled whenever the engine is short of blocks.
 """
 
 from __future__ import annotations
@@ -36,11 +36,12 @@ from akv_client.vllm.request_keys import RequestKeys
 from akv_client.vllm.staging.jobs import Extent, Job
 
 # The engine waits for overdue stores for `_MAX_CREDIT_SECONDS`, plus at most this fraction of the time. That
-# is enough for the bursts of a card that keeps up. Beyond that, the stores in the engine's way are cancelled.
+# is enough for the bursts of a card that keeps up. Beyond that, overdue stores may be cancelled.
 _WAIT_FRACTION = 1 / 100
 _MAX_CREDIT_SECONDS = 0.15
-# A step that lacks blocks wastes at most about this much time. A longer step is busy computing prompts.
-_DECODE_STEP_SECONDS = 0.02
+# A step that lacks blocks wastes about this much time at most, which is a decode step of a large model. A
+# longer step probably spends the rest of its time on prompts.
+_DECODE_STEP_SECONDS = 0.05
 # With less than this fraction of the device's blocks free, the running requests will soon need more.
 _FEW_BLOCKS_FRACTION = 1 / 32
 
@@ -403,9 +404,11 @@ class Stores:
         sent = (store for number, store in self._stores.items() if number not in unsent)
         overdue = [store for store in sent if store.blocks and store.computed_at < now]
         self._credit.begin_step(now, self._wasted_fraction(overdue, has_waiting=has_waiting, is_idle=is_idle))
-        late = [store for store in overdue if now - store.computed_at > MAX_STORE_WAIT]
-        if self._credit.seconds <= 0:
-            late += self._in_the_way(overdue, has_waiting=has_waiting)
+        is_short_of_blocks = self._blocks_are_requested or has_waiting or self._is_device_full()
+        # This includes the stores of running requests, because a cancellation takes several steps. Otherwise
+        # the engine would wait for those steps whenever such a request finishes.
+        cancels_all = is_short_of_blocks and self._credit.seconds <= 0
+        late = [store for store in overdue if cancels_all or now - store.computed_at > MAX_STORE_WAIT]
         self._blocks_are_requested = False
         cancelled = {store.job.number for store in late if not store.is_cancelled}
         for store in late:
@@ -429,13 +432,6 @@ class Stores:
         if occupied and is_stalled:
             return 1.0
         return occupied / self._kv_config.num_blocks if has_waiting else 0.0
-
-    def _in_the_way(self, overdue: list[_Store], *, has_waiting: bool) -> list[_Store]:
-        """Return the `overdue` stores whose blocks the engine needs now, or will need soon."""
-        if self._may_preempt():
-            return overdue
-        is_needed = self._blocks_are_requested or has_waiting or self._is_device_full()
-        return [store for store in overdue if is_needed and store.occupies_blocks]
 
     def _may_preempt(self) -> bool:
         """Return True if vLLM may soon preempt a request without calling `has_pending_block_frees`.
