@@ -199,7 +199,7 @@ architectures:
     text_config: *glm53}
   GlmAsrForConditionalGeneration: {models: GLM-ASR, model_type: glmasr}
   GlmForCausalLM: {models: GLM-4, model_type: glm}
-  GlmMoeDsaForCausalLM: {models: "GLM-5, GLM-5.2", model_type: glm_moe_dsa}
+  GlmMoeDsaForCausalLM: {models: "GLM-5, GLM-5.1, GLM-5.2", model_type: glm_moe_dsa}
   GlmOcrForConditionalGeneration: {models: GLM-OCR, model_type: glm_ocr}
   GPT2LMHeadModel: {models: GPT-2, model_type: gpt2}
   GPTBigCodeForCausalLM: {models: "StarCoder, SantaCoder", model_type: gpt_bigcode}
@@ -322,8 +322,9 @@ architectures:
   MiniMaxM3SparseForConditionalGeneration: {models: MiniMax-M3 with vision, model_type: minimax_m3_vl,
     text_config: *minimax3}
   Ministral3ForCausalLM: {models: Ministral 3, model_type: ministral3}
-  Mistral3ForConditionalGeneration: {models: "Mistral Small 3.1, Mistral Small 3.2", model_type: mistral3}
-  MistralForCausalLM: {models: Mistral, model_type: mistral}
+  Mistral3ForConditionalGeneration: {models: "Mistral Small 3.1, Mistral Small 3.2, Devstral Small 2",
+    model_type: mistral3}
+  MistralForCausalLM: {models: "Mistral, Magistral, Devstral", model_type: mistral}
   MistralLarge3ForCausalLM: {models: Mistral Large 3, model_type: deepseek_v3}
   MistralLarge4ForCausalLM: {models: Mistral Large 4, model_type: mistral_large_4, like: deepseek_v3,
     q_lora_rank: null, index_head_dim: 128, index_n_heads: 64, index_topk: 2048, indexer_norm_eps: 1.0e-6,

@@ -54,9 +54,16 @@ def check_complete(listed: Iterable[str], registered: set[str]) -> None:
 
 
 def choose_runs(caches: Mapping[Architecture, Cache]) -> dict[str, Architecture]:
-    """Choose an architecture for each identity of a cache, if possible one that needs no stand-in."""
+    """Choose an architecture for each identity of a cache.
+
+    The best choice needs no stand-in, and is well known, as suggested by the number of its models.
+    """
+
+    def preference(each: Architecture) -> tuple[bool, bool, int, str]:
+        return bool(each.like), each.text_only, -each.models.count(","), each.name
+
     runs: dict[str, Architecture] = {}
-    for each in sorted(caches, key=lambda each: (bool(each.like), each.text_only, each.name)):
+    for each in sorted(caches, key=preference):
         runs.setdefault(caches[each].identity, each)
     return runs
 
