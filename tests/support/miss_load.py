@@ -1,4 +1,4 @@
-"""A benchmark with random prompts, as `vllm bench serve` sends them, and the bound on akv's cost in it.
+"""A benchmark with random prompts like those of `vllm bench serve`, and the bound on akv's slowdown.
 
 The engines run in virtual time on a simulated card, so the results do not depend on the machine.
 """

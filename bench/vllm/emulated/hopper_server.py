@@ -12,7 +12,7 @@ _FIRST_MODEL = {"architectures": ["Qwen3MoeForCausalLM"], "model_type": "qwen3_m
 
 def main(address: str) -> None:
     hopper.install()
-    # This import makes vLLM choose its platform, so it must follow the patches.
+    # vLLM chooses a platform during this import, so the patches must be installed first.
     server = importlib.import_module("bench.vllm.emulated.server")
     importlib.import_module("vllm.model_executor.models.transformers")  # Saves a second for many models.
     server.main(address, Layout(_FIRST_MODEL))

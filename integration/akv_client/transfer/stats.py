@@ -34,7 +34,7 @@ class Stats:
         self._samples: dict[str, list[float]] = {}
 
     def record(self, name: str, value: float) -> None:
-        """Add a sample for a name in `COUNTERS` or `HISTOGRAMS`, or an engine's own. Zero is ignored."""
+        """Add a sample of a metric, such as one in `COUNTERS` or `HISTOGRAMS`. Zero is ignored."""
         if value:
             with self._lock:
                 self._samples.setdefault(name, []).append(value)

@@ -390,7 +390,7 @@ class Stores:
         return self._blocks_are_requested
 
     def take_cancelled(self, *, has_waiting: bool, is_idle: bool) -> set[int]:
-        """Cancel the stores that may hold their device blocks no longer, and return their job numbers.
+        """Cancel the stores that must release their device blocks, and return the cancelled job numbers.
 
         Call once per step, after `take_jobs`.
 

@@ -90,7 +90,7 @@ def _prepare_directory() -> Path:
 
 
 class _Step(Generic[_Outcome]):
-    """Applies a function to architectures, and saves its outcome in `directory` unless it fails."""
+    """Applies a function to architectures, and saves each successful outcome in `directory`."""
 
     def __init__(self, name: str, function: Callable[[Architecture], _Outcome], directory: Path) -> None:
         self._name = name

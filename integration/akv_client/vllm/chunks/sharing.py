@@ -31,7 +31,7 @@ def choose_writers(workers: Sequence[Worker]) -> dict[int, set[Slice]]:
 
 
 class Readers(NamedTuple):
-    """How an engine's workers read a load.
+    """The division of each load among an engine's workers.
 
     Attributes:
         workers: The number of the engine's workers, each of which takes part in every load.

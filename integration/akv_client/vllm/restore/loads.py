@@ -90,7 +90,7 @@ class Loads:
         return sum(load.is_awaited for load in self._loads.values())
 
     def describe_hit(self, found: Found, span: range) -> list[CardHit]:
-        """Divide `span` into its local prefix and its rest, and omit an empty part."""
+        """Divide `span` into the part on an own card and the part on a peer, and omit an empty part."""
         own_tokens = max(0, found.own_hit - span.start)
         block_bytes = self._readers.block_bytes
 

@@ -1,4 +1,4 @@
-"""The record that holds one request's restore state, from its arrival until it finishes.
+"""The record that holds the restore state of one unfinished request.
 
     with a hit:     SEARCHING -> QUEUED -> LOADING -> READY -> COMPUTING
     without a hit:  SEARCHING -> READY -> COMPUTING
@@ -36,19 +36,22 @@ class State(enum.Enum):
 
 
 class Deferral(enum.Enum):
-    """What a request waits for while akv defers it. The values label the metric `deferred_seconds`."""
+    """The reason for which akv defers a request. The values label the metric `deferred_seconds`.
 
-    KEYS = "keys"  # A hash of its media, or the workers' report of their weights.
-    LOOKUP = "lookup"  # Its first lookup.
+    Each comment names the cause of the wait.
+    """
+
+    KEYS = "keys"  # A hash of the request's media, or the workers' report of their weights.
+    LOOKUP = "lookup"  # The request's first lookup.
     REFRESH = "refresh"  # A lookup of the chunks that were stored while the request was queued.
-    CARD = "card"  # The loads ahead of its hit on the card.
-    LOAD = "load"  # Its own load.
+    CARD = "card"  # The loads ahead of the request's hit on the card.
+    LOAD = "load"  # The request's own load.
     SHARED_LOAD = "shared_load"  # Another request's load of the same prefix.
     PREFILL_BLOCKS = "prefill_blocks"  # The device blocks that the restored requests need for their prefill.
     REPLY_BLOCKS = "reply_blocks"  # The device blocks that the admitted requests need for their replies.
     OLDER_REQUEST = "older_request"  # An older or restored request, which must run first.
-    QUEUE = "queue"  # A deferred request ahead of it, which keeps its turn.
-    BACKLOG = "backlog"  # Its turn for a lookup or a decision, which a step makes for the queue's front only.
+    QUEUE = "queue"  # A deferred request further ahead in the queue, which must not be overtaken.
+    BACKLOG = "backlog"  # A place at the front of the queue, because a step examines only the front.
 
     @property
     def statistic(self) -> str:

@@ -1,4 +1,4 @@
-"""Connects this package to vLLM's steps, and reports why requests wait and how their hits end."""
+"""Connects this package to vLLM's steps, and reports deferrals and the outcomes of hits."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def _create_occupancy(
 
 
 class Restores:
-    """Follows each request from its lookup until its hit is loaded or recomputed. See CONTRIBUTING.md.
+    """Manages the requests' lookups and loads across vLLM's steps. See CONTRIBUTING.md.
 
     Use only on the scheduler's thread.
 

@@ -99,7 +99,7 @@ class Batch:
 
 
 def split(job: Job, block_bytes: Mapping[Slice, int], buffer_bytes: int, ranks: int = 1) -> list[Batch]:
-    """Divide a job into batches, in the order of its extents, and then of their first tokens.
+    """Divide a job into batches, ordered by extent, and within an extent by each batch's first token.
 
     Args:
         job: A load or a store.

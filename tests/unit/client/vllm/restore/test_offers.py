@@ -1,4 +1,4 @@
-"""What a waiting request loads, or why it waits. The tests take the roles of vLLM and of the gateway."""
+"""The decisions to load or defer a request. The tests take the roles of vLLM and of the gateway."""
 
 import itertools
 from collections import Counter
