@@ -23,6 +23,12 @@ def cluster() -> Iterator[LocalCluster]:
         yield cluster
 
 
+@pytest.fixture(scope="module")
+def second_cache() -> Iterator[LocalCluster]:
+    with LocalCluster(cards=1, settings=GATEWAY_SETTINGS) as cluster:
+        yield cluster
+
+
 @pytest.fixture
 def testbed(emulator: Emulator, cluster: LocalCluster, tmp_path: Path) -> Iterator[EmulatedTestbed]:
     with closing(EmulatedTestbed(cluster, emulator, tmp_path)) as testbed:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from bench.vllm.emulated.layouts import LAYOUTS
+from bench.vllm.emulated.layouts import DEEPSEEK_V4, DEEPSEEK_V32, LAYOUTS, Layout
 from tests.support.emulated_testbed import FULL_STAGING, EmulatedTestbed
 
 STORED = 1024  # Whole blocks in every layout.
@@ -19,6 +19,25 @@ def test_prompt_is_restored_with_the_default_options(testbed: EmulatedTestbed, l
     assert (reply.external_tokens, reply.computed_tokens) == (STORED, 5)
     assert engine.stats().metrics["akv_load_bytes"] > 0
     testbed.assert_clean(engine)
+
+
+@pytest.mark.parametrize(
+    ("layout", "cache_dtype"),
+    [
+        (DEEPSEEK_V32.with_config(kv_lora_rank=512, qk_rope_head_dim=64, index_head_dim=128), "auto"),
+        (DEEPSEEK_V4.with_config(head_dim=512, index_head_dim=128), "fp8_ds_mla"),
+    ],
+    ids=["deepseek_v32", "deepseek_v4"],
+)
+def test_sparse_attention_at_its_real_width(
+    testbed: EmulatedTestbed, layout: Layout, cache_dtype: str
+) -> None:
+    flags = {"kv_cache_dtype": cache_dtype, "max_num_batched_tokens": 256}
+    engine = testbed.engine(layout, blocks=600, flags=flags)
+    prompt = testbed.tokens(STORED + 5)
+    engine.complete(prompt)
+    testbed.evict(engine)
+    assert engine.complete(prompt).computed_tokens == 5
 
 
 @pytest.mark.parametrize("layout", ["dense", "recurrent"])

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 import pytest
@@ -11,7 +10,6 @@ from akv_client import connect
 from akv.cli.local import LocalCluster
 from bench.vllm.emulated.layouts import DENSE, LAYOUTS, MLA, WINDOW, Layout
 from tests.support.emulated_testbed import EmulatedTestbed
-from tests.support.engine_testbed import GATEWAY_SETTINGS
 
 if TYPE_CHECKING:
     from bench.vllm.emulated.engine import Engine
@@ -21,12 +19,6 @@ STORED = 1024
 NODE_LAYOUTS = LAYOUTS | {
     "late_window": WINDOW.with_config(layer_types=["full_attention", "full_attention", "sliding_attention"])
 }
-
-
-@pytest.fixture(scope="module")
-def second_cache() -> Iterator[LocalCluster]:
-    with LocalCluster(cards=1, settings=GATEWAY_SETTINGS) as cluster:
-        yield cluster
 
 
 def start(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 import pytest
@@ -10,7 +9,6 @@ import pytest
 from akv.cli.local import LocalCluster
 from bench.vllm.emulated.layouts import MLA_WITH_DRAFT, MLA_WITH_STATES, Layout
 from tests.support.emulated_testbed import EmulatedTestbed
-from tests.support.engine_testbed import GATEWAY_SETTINGS
 
 if TYPE_CHECKING:
     from bench.vllm.emulated.engine import Engine
@@ -21,12 +19,6 @@ DRAFT_BYTES = 2 * LATENT_BYTES  # On one rank, whose keys and values each have t
 BOTH = pytest.mark.parametrize("layout", [MLA_WITH_DRAFT, MLA_WITH_STATES], ids=["draft", "states"])
 
 pytestmark = pytest.mark.usefixtures("always_load")
-
-
-@pytest.fixture(scope="module")
-def second_cache() -> Iterator[LocalCluster]:
-    with LocalCluster(cards=1, settings=GATEWAY_SETTINGS) as cluster:
-        yield cluster
 
 
 def store_and_restore(testbed: EmulatedTestbed, engine: Engine) -> tuple[float, float]:
