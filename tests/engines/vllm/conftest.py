@@ -22,7 +22,7 @@ _SERVER_MODULES = (
     "vllm.model_executor.layers.quantization.online.base",
     "vllm.v1.engine.async_llm",
 )
-_CORRUPTION = "tests.support.vllm_corruption.Corruption"
+_EXTENSION = "tests.support.vllm_extension.Extension"
 
 
 @pytest.fixture(scope="session")
@@ -41,7 +41,7 @@ def testbed(fork_server: ForkServer, models: Path) -> Iterator[VllmTestbed]:
 def dense_server(testbed: VllmTestbed) -> Iterator[VllmServer]:
     """Full attention."""
     with testbed.connector_server(
-        "dense", "llama", SMALL_CHUNKS, max_num_batched_tokens=200, worker_extension_cls=_CORRUPTION
+        "dense", "llama", SMALL_CHUNKS, max_num_batched_tokens=200, worker_extension_cls=_EXTENSION
     ) as server:
         testbed.reference("llama")
         yield server.wait_ready()
@@ -51,7 +51,7 @@ def dense_server(testbed: VllmTestbed) -> Iterator[VllmServer]:
 def state_server(testbed: VllmTestbed) -> Iterator[VllmServer]:
     """Recurrent state."""
     with testbed.connector_server(
-        "state", "qwen3_next", SMALL_CHUNKS, worker_extension_cls=_CORRUPTION
+        "state", "qwen3_next", SMALL_CHUNKS, worker_extension_cls=_EXTENSION
     ) as server:
         testbed.reference("qwen3_next")
         yield server.wait_ready()

@@ -196,12 +196,13 @@ def test_transfers_leak_no_memory_or_descriptors(testbed: VllmTestbed, engine: V
             engine.complete(prompt, max_tokens=1)
             testbed.evict(engine)
             assert engine.complete(prompt, max_tokens=1).cached_tokens == 30 * BLOCK
+        engine.post("/collective_rpc", {"method": "trim_heap"})
         children = psutil.Process(engine.pid).children(recursive=True)
         return sum(child.memory_info().rss for child in children), sum(child.num_fds() for child in children)
 
     memory_before, descriptors_before = usage_after_transfers(10)
     memory_after, descriptors_after = usage_after_transfers(40)  # 37 MiB in each direction.
-    assert memory_after - memory_before < 16 << 20
+    assert memory_after - memory_before < 8 << 20
     assert descriptors_after <= descriptors_before
 
 

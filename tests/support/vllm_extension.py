@@ -1,5 +1,6 @@
-"""A vLLM worker extension that damages KV after the gateway has verified it."""
+"""The worker extension of the shared vLLM servers. It can damage KV after the gateway has verified it."""
 
+import ctypes
 from collections.abc import Callable
 from unittest.mock import patch
 
@@ -28,7 +29,7 @@ def _fill(is_affected: Callable[[Group, Span], bool], byte: int) -> None:
     patch.multiple(Buffers, divide=divide, copy=copy).start()
 
 
-class Corruption:
+class Extension:
     def corrupt_restores(self, chunk_end: str, byte: str) -> None:
         """Fill the chunks that end at this token with one value, whenever they are read."""
         _fill(lambda _, chunk: chunk.end == int(chunk_end), int(byte))
@@ -39,3 +40,7 @@ class Corruption:
 
     def repair_restores(self) -> None:
         patch.stopall()
+
+    def trim_heap(self) -> None:
+        """Return freed memory to the kernel. Otherwise glibc keeps between 0 and 24 MiB of it resident."""
+        ctypes.CDLL(None).malloc_trim(0)
