@@ -5,7 +5,7 @@ job is sent to the workers with a later step, so it does not matter in which ord
 blocks and calls the connector within a step.
 
 A store is overdue if its blocks are computed and it still waits for staging buffers. Once overdue stores have
-used up the engine's `_WaitCredit`, they are cancelled whenever the engine is short of blocks.
+used up the engine's `WaitCredit`, they are cancelled whenever the engine is short of blocks.
 """
 
 from __future__ import annotations
@@ -34,6 +34,7 @@ from akv_client.vllm.events import Announcer
 from akv_client.vllm.messages import WorkerReport
 from akv_client.vllm.request_keys import RequestKeys
 from akv_client.vllm.staging.jobs import Extent, Job
+from akv_client.vllm.wait_credit import WaitCredit
 
 # The engine waits for overdue stores for `_MAX_CREDIT_SECONDS`, plus at most this fraction of the time. That
 # is enough for the bursts of a card that keeps up. Beyond that, overdue stores may be cancelled.
@@ -105,27 +106,6 @@ class _Store:
         return bool(self.blocks) and is_left_alone
 
 
-class _WaitCredit:
-    """The time for which overdue stores may still delay the engine. Times are `time.monotonic()` values.
-
-    A cancelled store holds its blocks for a few more steps, so the credit can become negative.
-    """
-
-    def __init__(self, now: float) -> None:
-        self.seconds = _MAX_CREDIT_SECONDS
-        self._step_started_at = now
-        self._wasted_fraction = 0.0
-
-    def begin_step(self, now: float, wasted_fraction: float) -> None:
-        """Account for the previous step, and begin a step of which the stores waste `wasted_fraction`."""
-        duration = now - self._step_started_at
-        self.seconds = min(self.seconds + duration * _WAIT_FRACTION, _MAX_CREDIT_SECONDS)
-        wasted = min(duration, _DECODE_STEP_SECONDS) * self._wasted_fraction
-        self.seconds = max(self.seconds - wasted, -_MAX_CREDIT_SECONDS)
-        self._step_started_at = now
-        self._wasted_fraction = wasted_fraction
-
-
 class Stores:
     """Creates and tracks an engine's store jobs. Use only on the scheduler's thread. No method blocks.
 
@@ -161,7 +141,9 @@ class Stores:
         self._unsent: list[_Store] = []
         self._in_flight: set[bytes] = set()  # The hashes of the full-attention chunks in `_stores`.
         self._blocks_are_requested = False
-        self._credit = _WaitCredit(time.monotonic())
+        self._credit = WaitCredit(_MAX_CREDIT_SECONDS, _WAIT_FRACTION)
+        self._step_started_at = time.monotonic()
+        self._step_waste = 0.0  # The fraction of the current step that overdue stores waste.
         self._announcer = Announcer(config, kv_config, geometry, pool.hash_block_size)
 
     @property
@@ -403,11 +385,12 @@ class Stores:
         unsent = {store.job.number for store in self._unsent}
         sent = (store for number, store in self._stores.items() if number not in unsent)
         overdue = [store for store in sent if store.blocks and store.computed_at < now]
-        self._credit.begin_step(now, self._wasted_fraction(overdue, has_waiting=has_waiting, is_idle=is_idle))
+        self._charge_previous_step(now)
+        self._step_waste = self._wasted_fraction(overdue, has_waiting=has_waiting, is_idle=is_idle)
         is_short_of_blocks = self._blocks_are_requested or has_waiting or self._is_device_full()
         # This includes the stores of running requests, because a cancellation takes several steps. Otherwise
         # the engine would wait for those steps whenever such a request finishes.
-        cancels_all = is_short_of_blocks and self._credit.seconds <= 0
+        cancels_all = is_short_of_blocks and self._credit.is_used_up
         late = [store for store in overdue if cancels_all or now - store.computed_at > MAX_STORE_WAIT]
         self._blocks_are_requested = False
         cancelled = {store.job.number for store in late if not store.is_cancelled}
@@ -421,6 +404,12 @@ class Stores:
             if store.steps == self._config.max_concurrent_batches:
                 store.computed_at = now
             store.steps += 1
+
+    def _charge_previous_step(self, now: float) -> None:
+        duration = now - self._step_started_at
+        self._step_started_at = now
+        self._credit.earn(duration)
+        self._credit.charge(min(duration, _DECODE_STEP_SECONDS) * self._step_waste)
 
     def _wasted_fraction(self, overdue: list[_Store], *, has_waiting: bool, is_idle: bool) -> float:
         """Estimate the fraction of this step that the engine loses because of the `overdue` stores."""

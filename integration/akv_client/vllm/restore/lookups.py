@@ -21,6 +21,7 @@ from akv_client.vllm.chunks.lookup import Found, Prompt, look_up, look_up_again
 from akv_client.vllm.restore.admission import DeviceAdmission
 from akv_client.vllm.restore.planner import RestorePlanner
 from akv_client.vllm.restore.record import Record
+from akv_client.vllm.wait_credit import WaitCredit
 
 # A request whose lookup is still pending is delayed by a whole step. The scheduler therefore blocks briefly
 # for lookups: for this fraction of a step's duration, and at most `_MAX_LOOKUP_WAIT` seconds per step.
@@ -82,7 +83,7 @@ class Lookups:
         self._refresh: _Refresh | None = None
         self._step_started_at = -math.inf
         self._step_wait = 0.0  # The remaining seconds for which this step may block.
-        self._refresh_credit = store.options.lookup_timeout  # The seconds for which the queue may yet wait.
+        self._refresh_credit = WaitCredit(store.options.lookup_timeout, _REFRESH_FRACTION)
 
     def add(self, record: Record) -> None:
         """Queue the first lookup of a request's new search, in place of any earlier lookup."""
@@ -104,8 +105,7 @@ class Lookups:
     def begin_step(self, duration: float) -> None:
         """Collect the completed lookups, at the start of a step that should take `duration` seconds."""
         now = time.monotonic()
-        earned = (now - self._step_started_at) * _REFRESH_FRACTION
-        self._refresh_credit = min(self._refresh_credit + earned, self._store.options.lookup_timeout)
+        self._refresh_credit.earn(now - self._step_started_at)
         self._step_started_at = now
         self._step_wait = min(duration * _LOOKUP_WAIT_FRACTION, _MAX_LOOKUP_WAIT)
         for record in list(self._first_lookups):
@@ -164,7 +164,7 @@ class Lookups:
         """Refresh a stale result, and wait briefly. Return False if the request should wait for longer."""
         while self._is_stale(record) and self._store.available:
             refresh = self._refresh or self._start_refresh(record)
-            if self._refresh_credit <= 0:
+            if self._refresh_credit.is_used_up:
                 break
             refresh.is_awaited = True
             self._wait(refresh.future)
@@ -200,7 +200,7 @@ class Lookups:
         now = time.monotonic()
         results, ended_at = ([], now) if refresh.future.exception() else refresh.future.result()
         if refresh.is_awaited:
-            self._refresh_credit -= ended_at - refresh.started_at
+            self._refresh_credit.charge(ended_at - refresh.started_at)
         for record, index in refresh.members.items():
             record.search.fresh_until = now + _FRESH_SECONDS
             if results and results[index] != record.search.found:
