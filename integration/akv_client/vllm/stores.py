@@ -4,8 +4,9 @@ A store job takes references to its blocks in vLLM's block pool during the step 
 job is sent to the workers with a later step, so it does not matter in which order a model runner writes
 blocks and calls the connector within a step.
 
-A store is overdue if its blocks are computed and it still waits for staging buffers. Once overdue stores have
-used up the engine's `WaitCredit`, they are cancelled whenever the engine is short of blocks.
+A store is overdue if its blocks were computed a step ago and the workers have not reported their copies,
+usually because no staging buffer is free. Once overdue stores have used up the engine's `WaitCredit`, they
+are cancelled whenever the engine is short of blocks.
 """
 
 from __future__ import annotations
@@ -385,8 +386,10 @@ class Stores:
         unsent = {store.job.number for store in self._unsent}
         sent = (store for number, store in self._stores.items() if number not in unsent)
         overdue = [store for store in sent if store.blocks and store.computed_at < now]
+        # The report of a copy often takes one step even with a fast card, so that step costs no credit.
+        charged = [store for store in overdue if store.computed_at < self._step_started_at]
         self._charge_previous_step(now)
-        self._step_waste = self._wasted_fraction(overdue, has_waiting=has_waiting, is_idle=is_idle)
+        self._step_waste = self._wasted_fraction(charged, has_waiting=has_waiting, is_idle=is_idle)
         is_short_of_blocks = self._blocks_are_requested or has_waiting or self._is_device_full()
         # This includes the stores of running requests, because a cancellation takes several steps. Otherwise
         # the engine would wait for those steps whenever such a request finishes.
