@@ -33,6 +33,7 @@ CASES = {
     "window": (engine(WINDOW, 16, 1500), MissLoad(128, 600, 300)),
     "recurrent": (engine(STATES, 544, 300), MissLoad(128, 1500, 200)),
     "synchronous": (engine(DENSE, 16, 1500, async_scheduling=False), CHATS),
+    "large_batch": (engine(DENSE, 16, 3000, max_num_seqs=256), MissLoad(400, 200, 200, 0.05)),
     "long_steps": (engine(WINDOW, 16, 900, max_num_batched_tokens=2048), MissLoad(128, 2000, 20, 0.05)),
     # No request runs while the next one waits for the blocks of a store.
     "long_prompts": (engine(DENSE, 16, 1600, max_model_len=25_000), MissLoad(24, 16_000, 1)),
