@@ -67,6 +67,7 @@ def store_in_the_step_that_computes() -> None:
     def send_at_once(end_step: Callable[..., Step], scheduler: AkvScheduler, *args: object) -> Step:
         step = end_step(scheduler, *args)
         step.stores += scheduler.stores.take_jobs()
+        step.writers = scheduler._writers
         return step
 
     wrap(AkvScheduler, "end_step", send_at_once)
