@@ -86,9 +86,11 @@ def test_history(testbed: EmulatedTestbed, scenario: Scenario) -> None:
     print(f"{scenario}: {dict(history.counts)}; another engine restored {restored} tokens")
     assert restored > 0
 
-    # No fault has cost the engine its ability to cache, as leaked buffers would.
+    # No fault has cost the engine its ability to cache, as leaked buffers would. The prompt can fill the
+    # device, where stores yield their blocks to the request. A repetition then stores the dropped chunks.
+    prompt = testbed.tokens(MAX_TOKENS - 1)
+
     def restores_a_long_prompt() -> bool:
-        prompt = testbed.tokens(MAX_TOKENS - 1)
         history.engine.complete(prompt)
         testbed.evict(history.engine)
         return history.engine.complete(prompt).computed_tokens <= 256
