@@ -4,9 +4,9 @@ A store job takes references to its blocks in vLLM's block pool during the step 
 job is sent to the workers with a later step, so it does not matter in which order a model runner writes
 blocks and calls the connector within a step.
 
-A store is overdue if its blocks were computed a step ago and the workers have not reported their copies,
-usually because no staging buffer is free. Once overdue stores have used up the engine's `WaitCredit`, they
-are cancelled whenever the engine is short of blocks.
+A store is overdue if its blocks were computed two steps ago and the workers have not reported their copies,
+usually because no staging buffer is free. Once overdue stores have used up the engine's `WaitCredit`, all
+stores are cancelled whenever the engine is short of blocks. A cancelled store still takes the free buffers.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from akv_client.vllm.staging.jobs import Extent, Job
 from akv_client.vllm.wait_credit import WaitCredit
 
 # The engine waits for overdue stores for `_MAX_CREDIT_SECONDS`, plus at most this fraction of the time. That
-# is enough for the bursts of a card that keeps up. Beyond that, overdue stores may be cancelled.
+# is enough for the bursts of a card that keeps up. Beyond that, stores may be cancelled.
 _WAIT_FRACTION = 1 / 100
 _MAX_CREDIT_SECONDS = 0.15
 # A step that lacks blocks wastes about this much time at most, which is a decode step of a large model. A
@@ -385,16 +385,16 @@ class Stores:
         self._count_step(now)
         unsent = {store.job.number for store in self._unsent}
         sent = (store for number, store in self._stores.items() if number not in unsent)
-        overdue = [store for store in sent if store.blocks and store.computed_at < now]
+        holding = [store for store in sent if store.blocks]
         # The report of a copy often takes one step even with a fast card, so that step costs no credit.
-        charged = [store for store in overdue if store.computed_at < self._step_started_at]
+        overdue = [store for store in holding if store.computed_at < self._step_started_at]
         self._charge_previous_step(now)
-        self._step_waste = self._wasted_fraction(charged, has_waiting=has_waiting, is_idle=is_idle)
+        self._step_waste = self._wasted_fraction(overdue, has_waiting=has_waiting, is_idle=is_idle)
         is_short_of_blocks = self._blocks_are_requested or has_waiting or self._is_device_full()
-        # This includes the stores of running requests, because a cancellation takes several steps. Otherwise
-        # the engine would wait for those steps whenever such a request finishes.
+        # This includes new stores and those of running requests, because a cancellation takes several steps.
+        # Otherwise the engine would wait for those steps at each checkpoint, and whenever a request finishes.
         cancels_all = is_short_of_blocks and self._credit.is_used_up
-        late = [store for store in overdue if cancels_all or now - store.computed_at > MAX_STORE_WAIT]
+        late = [store for store in holding if cancels_all or now - store.computed_at > MAX_STORE_WAIT]
         self._blocks_are_requested = False
         cancelled = {store.job.number for store in late if not store.is_cancelled}
         for store in late:

@@ -132,7 +132,7 @@ class AkvWorker:
         for number in step.cancelled & self._loads.keys():
             self._load_pipeline.cancel(self._loads[number])
         for number in step.cancelled & self._stores.keys():
-            self._store_pipeline.cancel(self._stores[number])
+            self._store_pipeline.cancel_once_computed(self._stores[number])
         if self._broadcaster:
             for number in step.broadcasts:
                 self._broadcaster.broadcast(self._loads[number].readers)

@@ -32,6 +32,7 @@ CASES = {
     "dense": (engine(DENSE, 16, 1500), CHATS),
     "window": (engine(WINDOW, 16, 1500), MissLoad(128, 600, 300)),
     "recurrent": (engine(STATES, 544, 300), MissLoad(128, 1500, 200)),
+    "few_states": (engine(STATES, 544, 50), MissLoad(48, 1500, 200)),
     "synchronous": (engine(DENSE, 16, 1500, async_scheduling=False), CHATS),
     "large_batch": (engine(DENSE, 16, 3000, max_num_seqs=256), MissLoad(400, 200, 200, 0.05)),
     "long_steps": (engine(WINDOW, 16, 900, max_num_batched_tokens=2048), MissLoad(128, 2000, 20, 0.05)),

@@ -75,10 +75,15 @@ class StorePipeline:
         """Drop the batches that have no buffer yet, so that the store's device blocks can be freed soon."""
 
         async def drop() -> None:
+            self._advance()  # The store's fence may have completed just now.
             self._drop(store, "store_dropped_blocks")
             self._advance()
 
         self._store.submit(drop())
+
+    def cancel_once_computed(self, store: Store) -> None:
+        """Let the store take the buffers that are free when its fence completes, and then `cancel` it."""
+        store.fence.add_done_callback(lambda _: self.cancel(store))
 
     def _advance(self) -> None:
         while self._buffers.free and (store := self._next_store()):

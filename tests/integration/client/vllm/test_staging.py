@@ -275,6 +275,22 @@ def test_cancelled_store_keeps_what_it_is_copying(store: BlockStore) -> None:
     assert worker.restores(replace(request, text="a"))
 
 
+def test_store_cancelled_before_its_fence_still_takes_the_free_buffers(store: BlockStore) -> None:
+    request = Request()
+    worker = Worker(store, buffers=1)
+    worker.to_host.gate.clear()
+    fence: Fence = Future()
+    job = worker.save(request, fence=fence)
+    worker.stores.cancel_once_computed(job)
+    worker.settle()
+    fence.set_result(None)
+    worker.settle()
+    worker.to_host.gate.set()
+    assert not succeeds(job)
+    assert counted(store)["store_dropped_blocks"] == 3
+    assert worker.restores(replace(request, text="a"))
+
+
 def test_store_whose_copy_fails_writes_nothing(store: BlockStore) -> None:
     worker = Worker(store)
     worker.to_host.error = RuntimeError()
