@@ -123,10 +123,15 @@ def test_requests_go_on_during_updates_of_a_pipeline(testbed: EngineTestbed, sta
     replica = start("--pp-size=2", ranks=2)
     prompts = [testbed.tokens(TOKENS + 5) for _ in range(4)]
     with ThreadPoolExecutor(4) as pool:
-        replies = [pool.submit(replica.server.complete, prompt, 20) for prompt in prompts * 4]
-        for number, reply in enumerate(replies):
-            replica.update(number % 2, "tensors while paused in place")
-            reply.result()
+        for _ in range(4):
+            # Even without akv, SGLang 1.0.1 crashes if it pauses a pipeline whose requests are all in their
+            # prefill, because it takes the pipeline for idle. A longer reply therefore runs beside them.
+            finish_long_reply = replica.begin(tuple(testbed.tokens(5)), None)
+            replies = [pool.submit(replica.server.complete, prompt, 20) for prompt in prompts]
+            for number, reply in enumerate(replies):
+                replica.update(number % 2, "tensors while paused in place")
+                reply.result()
+            finish_long_reply()
     for version in (0, 1):
         replica.update(version, "tensors without flush")
         for prompt in prompts:
