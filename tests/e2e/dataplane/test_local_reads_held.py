@@ -29,7 +29,7 @@ from tests.support.local_reads import (
     wait_self_tests,
 )
 from tests.support.procs import mark_logs, wait_until
-from tests.support.softcard import Card
+from tests.support.softcard import Card, list_cards
 from tests.support.tenant_values import ALICE, BOB, fill_with_canary, written_bytes
 
 pytestmark = needs_throttles()
@@ -325,6 +325,8 @@ def test_card_returns_without_a_drive_that_hangs_for_everyone(rig: Rig) -> None:
     assert hits_locally(gateway, healthy, client, ALICE, healthy_key)
 
     wait_until(lambda: not os.listdir(f"/proc/{card.pid}/fd"), "the card has closed its drives")
+    # The kernel releases a process's locks a little later than its table of descriptors.
+    wait_until(lambda: list_cards(card.state_dir)[0]["state"] != "running", "the card's lock is released")
     card = rig.card(drives[1:], "--drive-wait-s=0", replaces=card, launcher=throttle.launcher)
     wait_local_reads(gateway, card, "stuck")
     key = store_on(gateway, card, client)
