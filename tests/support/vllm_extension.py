@@ -1,4 +1,4 @@
-"""The worker extension of the shared vLLM servers. It can damage KV after the gateway has verified it."""
+"""A vLLM worker extension that damages KV after the gateway's verification, and trims the heap."""
 
 import ctypes
 from collections.abc import Callable
@@ -42,5 +42,5 @@ class Extension:
         patch.stopall()
 
     def trim_heap(self) -> None:
-        """Return freed memory to the kernel. Otherwise glibc keeps between 0 and 24 MiB of it resident."""
+        """Return freed memory to the kernel. Otherwise glibc keeps up to 24 MiB of freed memory resident."""
         ctypes.CDLL(None).malloc_trim(0)

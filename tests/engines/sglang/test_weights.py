@@ -124,8 +124,8 @@ def test_requests_go_on_during_updates_of_a_pipeline(testbed: EngineTestbed, sta
     prompts = [testbed.tokens(TOKENS + 5) for _ in range(4)]
     with ThreadPoolExecutor(4) as pool:
         for _ in range(4):
-            # Even without akv, SGLang 1.0.1 crashes if it pauses a pipeline whose requests are all in their
-            # prefill, because it takes the pipeline for idle. A longer reply therefore runs beside them.
+            # Even without akv, SGLang 1.0.1 mistakes a paused pipeline for idle, and crashes, if all requests
+            # are in prefill. A request with a long reply therefore keeps decoding during the updates.
             finish_long_reply = replica.begin(tuple(testbed.tokens(5)), None)
             replies = [pool.submit(replica.server.complete, prompt, 20) for prompt in prompts]
             for number, reply in enumerate(replies):

@@ -82,7 +82,7 @@ class StorePipeline:
         self._store.submit(drop())
 
     def cancel_once_computed(self, store: Store) -> None:
-        """Let the store take the buffers that are free when its fence completes, and then `cancel` it."""
+        """Call `cancel` once `store.fence` completes, so that the store first takes any free buffers."""
         store.fence.add_done_callback(lambda _: self.cancel(store))
 
     def _advance(self) -> None:
