@@ -147,7 +147,6 @@ class Card(Child):
         self._host = host
         self._drives = drives
         self._drive_names = [str(drive.path) for drive in spec.drives]
-        self._absent_names: list[str] = []
         self._options = [f"--state-dir={host.records}", "--reuse-drives", *options]
         self._options += [f"--listen={address_text(address)}" for address in listen_addresses]
 
@@ -178,11 +177,7 @@ class Card(Child):
             for drive in stats["drives"]:
                 if "full" in drive:
                     warnings[drive["path"]] = DriveWarning(drive["path"], drive["full"], full=True)
-        error = listed.drive_error if listed else None
-        failed = {name for name in self._drive_names if error and f" {name}: " in f" {error}"}
-        # Also count the absent drives as failed, because a long `drive_error` is truncated and may omit some.
-        if stats is None:
-            failed.update(self._absent_names)
+        failed = listed.failed_drives if listed else ()
         return [
             DriveState(name, self._path_of(name), warnings.get(name), name in failed, name in in_use)
             for name in self._drive_names
@@ -198,25 +193,24 @@ class Card(Child):
                 with closing(await self._drives(Request.OPEN)) as drives:
                     # There is no startup deadline. A card does not respond while it loads its index, and a
                     # restart would only repeat the load.
-                    reason = await until_first(self._serve(drives), self._wait_hung(math.inf), self._watch())
+                    return await until_first(self._serve(drives), self._wait_hung(math.inf), self._watch())
             except DrivesChangedError as change:
                 log.warning("Restarting a card", name=self.name, reason=str(change))
-            else:
-                dropped = ": drive_dropped (" in reason
-                return "the card dropped a failed drive, and starts empty" if dropped else reason
             finally:
                 with suppress(OpenerLostError):  # The next OPEN request raises this error again.
                     await self._drives(Request.CLOSE)
 
     async def _serve(self, drives: OpenDrives) -> str:
         self._drive_names = [*drives.ids, *drives.absent]
-        self._absent_names = list(drives.absent)
         command = [*_serve_command(self.spec, self._drive_names), *self._options]
         for (path, drive_id), descriptor in zip(drives.ids.items(), drives.descriptors, strict=True):
             command += ["--open-drive", path, str(descriptor), str(drive_id)]
         for name, reason in drives.absent.items():
             command += ["--absent-drive", name, reason]
-        return await self._execute(command, drives.descriptors)
+        exited = await self._execute(command, drives.descriptors)
+        if exited.last_line.event == "drive_dropped":
+            return "the card dropped a failed drive, and starts empty"
+        return exited.reason
 
     async def _watch(self) -> str:
         """Poll the drives, and raise DrivesChangedError if one is removed, is renamed or reappears."""

@@ -9,9 +9,10 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 
 from akv.server.errors import ServerError
-from akv.server.log import relay
+from akv.server.log import LogLine, relay
 from controlplane.base.backoff import Backoff, Deadline
 from controlplane.base.disk_errors import error_text
 from controlplane.base.logging import get_logger
@@ -31,6 +32,22 @@ _STOP_SECONDS = 15.0
 _REAP_SECONDS = 2.0
 HANG_SECONDS = 30.0
 POLL_SECONDS = 2.0
+
+
+@dataclass(frozen=True, slots=True)
+class Exit:
+    """The end of a process. `code` is None if the process cannot be reaped, and negative for a signal."""
+
+    code: int | None
+    last_line: LogLine
+
+    @property
+    def reason(self) -> str:
+        if self.code is None:
+            return f"ended while its I/O hangs: {self.last_line.text}"
+        if self.code < 0:
+            return f"ended by signal {-self.code}"
+        return f"exited with code {self.code}: {self.last_line.text}"
 
 
 class Child(ABC):
@@ -95,8 +112,8 @@ class Child(ABC):
     async def _run_once(self) -> str:
         """Run the process until it exits or hangs, and return the reason."""
 
-    async def _execute(self, command: Sequence[str], descriptors: Sequence[int] = ()) -> str:
-        """Run `command`, which inherits `descriptors`, and return a description of its exit."""
+    async def _execute(self, command: Sequence[str], descriptors: Sequence[int] = ()) -> Exit:
+        """Run `command`, which inherits `descriptors`, until it exits."""
         guard = child_guard.guard_prefix()
         process = await asyncio.create_subprocess_exec(
             *guard,
@@ -118,14 +135,11 @@ class Child(ABC):
         finally:
             await _stop(process, reader)
             self._process = None
-        code = process.returncode
-        if code is None:
-            return f"ended while its I/O hangs: {last_line}"
-        return f"ended by signal {-code}" if code < 0 else f"exited with code {code}: {last_line}"
+        return Exit(process.returncode, last_line)
 
-    async def _copy_output(self, stream: asyncio.StreamReader) -> str:
+    async def _copy_output(self, stream: asyncio.StreamReader) -> LogLine:
         """Log each line of the process's output until EOF, and return the last line."""
-        last_line = ""
+        last_line = LogLine("")
         while not stream.at_eof():
             with suppress(ValueError):  # The stream drops a line that exceeds its limit.
                 if line := (await stream.readline()).decode(errors="replace").rstrip():
@@ -133,7 +147,7 @@ class Child(ABC):
         return last_line
 
 
-async def _stop(process: asyncio.subprocess.Process, reader: asyncio.Task[str]) -> None:
+async def _stop(process: asyncio.subprocess.Process, reader: asyncio.Task[LogLine]) -> None:
     for number in (signal.SIGTERM, signal.SIGKILL):
         if not reader.done():
             with suppress(ProcessLookupError):

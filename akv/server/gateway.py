@@ -82,7 +82,10 @@ class GatewayProcess(Child):
         return None
 
     async def _run_once(self) -> str:
-        return await until_first(self._execute(self._command), self._wait_hung(_STARTUP_SECONDS))
+        return await until_first(self._serve(), self._wait_hung(_STARTUP_SECONDS))
+
+    async def _serve(self) -> str:
+        return (await self._execute(self._command)).reason
 
 
 class Gateway:

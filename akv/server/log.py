@@ -9,6 +9,7 @@ import sys
 import threading
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, redirect_stderr, suppress
+from dataclasses import dataclass
 from typing import Any, get_args
 
 import structlog
@@ -92,8 +93,7 @@ def _is_routine(level: str, event: Mapping[str, Any]) -> bool:
     # reports a process that is down.
     name: str = event["event"]
     if name == "card_state":
-        reason = event.get("reason", "")
-        return event.get("state") in ("connecting", "stopped") or "Connection refused" in reason
+        return event.get("state") in ("connecting", "stopped") or event.get("fault") == "unreachable"
     if name in ("Dataplane unreachable", "Dataplane connection lost"):
         return True
     if name == "Configuration reloaded":  # The server itself reports the peers that come and go.
@@ -101,12 +101,25 @@ def _is_routine(level: str, event: Mapping[str, Any]) -> bool:
     return level == "info" and name.startswith(_ROUTINE_EVENTS)
 
 
-def relay(program: str, line: str) -> str:
-    """Log a line that `program` printed, and return the line as readable text for a failure reason."""
+@dataclass(frozen=True, slots=True)
+class LogLine:
+    """A line of a process's output.
+
+    Attributes:
+        text: The line as readable text, for a failure reason.
+        event: The name of the logged event, or None if the line is not a log record.
+    """
+
+    text: str
+    event: str | None = None
+
+
+def relay(program: str, line: str) -> LogLine:
+    """Log a line that `program` printed."""
     fields = _parse_event(line)
     if fields is None:
         structlog.get_logger().warning("Process output", program=program, text=line)
-        return line.strip()
+        return LogLine(line.strip())
     level = fields.pop("level")
     event = fields.pop("event")
     program = fields.pop("program", program)
@@ -114,7 +127,8 @@ def relay(program: str, line: str) -> str:
         fields.pop(key, None)
     getattr(structlog.get_logger(), level)(event, program=program, **fields)
     details = ", ".join(f"{key}: {value}" for key, value in fields.items() if key != "component")
-    return " ".join((f"{event} ({details})" if details else event).split())
+    text = f"{event} ({details})" if details else event
+    return LogLine(" ".join(text.split()), event)
 
 
 def _parse_event(line: str) -> dict[str, Any] | None:

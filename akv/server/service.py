@@ -25,7 +25,6 @@ from controlplane.base.config.errors import ConfigError
 from controlplane.base.disk_errors import require_free_space
 from controlplane.base.logging import get_logger
 from controlplane.base.tasks import cancel_and_wait, take_event, until_first
-from controlplane.model.alarms import DRIVE_FAILED
 
 log = get_logger("server")
 
@@ -34,7 +33,6 @@ _PROGRESS_SECONDS = 10.0
 # Maximum wait for startup. A card needs 1 to 2 s per million keys to load its index. A card that misses the
 # deadline keeps loading, and starts to serve later.
 _START_SECONDS = 600.0
-_PLAN_APPLIED = "\nxkv_gateway_plan_in_sync 1"
 
 # Called once after startup, with the server and its state.
 Announce = Callable[[Server, Snapshot], None]
@@ -127,12 +125,16 @@ async def _wait_started(server: Server) -> Snapshot:
     deadline = Deadline(_START_SECONDS)
     next_progress = Deadline(_PROGRESS_SECONDS)
     while True:
+        # Ask before the metrics are published, so that the first scrape after startup includes the cards.
+        has_plan = server.gateway is not None and await server.gateway.control.get("/startupz") is not None
         snapshot = await publish_state(server)
-        problems = _problems(server, snapshot)
+        problems = _problems(server, snapshot, has_plan=has_plan)
+        states = zip(server.cards, snapshot.cards, strict=True)
+        without_drive = {card for card, state in states if any(drive.failed for drive in state.drives)}
         failed = {
             child: child.last_failure or reason
             for child, reason in problems.items()
-            if child.last_failure or reason.startswith(DRIVE_FAILED) or deadline.expired
+            if child.last_failure or child in without_drive or deadline.expired
         }
         broken = {card for card in server.cards if card in failed and card.last_failure}
         gateway_failed = any(child not in server.cards for child in failed)
@@ -152,7 +154,7 @@ async def _wait_started(server: Server) -> Snapshot:
         await asyncio.sleep(_POLL_SECONDS)
 
 
-def _problems(server: Server, snapshot: Snapshot) -> dict[Child, str]:
+def _problems(server: Server, snapshot: Snapshot, *, has_plan: bool) -> dict[Child, str]:
     """Return the processes that are not serving, each with the reason."""
     cards = zip(server.cards, snapshot.cards, strict=True)
     problems: dict[Child, str] = {card: state.problem for card, state in cards if state.problem}
@@ -160,8 +162,7 @@ def _problems(server: Server, snapshot: Snapshot) -> dict[Child, str]:
         for process in server.gateway.processes:
             if reason := snapshot.gateway.problems.get(process.name):
                 problems[process] = reason
-        # Wait for the gateway's metrics too, so that the first scrape after startup includes its cards.
-        if server.mode.is_self_contained and _PLAN_APPLIED not in snapshot.gateway.metrics and not problems:
+        if server.mode.is_self_contained and not has_plan and not problems:
             problems[server.gateway.control] = "it is starting"
     return problems
 

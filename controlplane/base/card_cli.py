@@ -37,6 +37,7 @@ class ListedCard:
         drive_error: The drive's path and its error, while the card reports that the drive has failed.
             A stopped card with an error is waiting for that drive.
         drive_warnings: Warnings about slow, full or unused drives, at most one per drive.
+        failed_drives: The paths of the drives that `drive_error` describes.
     """
 
     device: str
@@ -47,6 +48,7 @@ class ListedCard:
     paths: tuple[CardPath, ...]
     drive_error: str | None = None
     drive_warnings: tuple[DriveWarning, ...] = ()
+    failed_drives: frozenset[str] = frozenset()
 
 
 def drive_error_text(text: str) -> str:
@@ -128,7 +130,9 @@ def _parse_card(record: Any) -> ListedCard:
     paths = tuple(sorted({_parse_path(entry) for entry in addresses}))
     drive_error = drive_error_text(str(record["drive_error"])) if record.get("drive_error") else None
     drive_warnings = _parse_drive_warnings(record.get("drive_warnings") or [])
-    return ListedCard(device, serial, nqn, uuid, state, paths, drive_error, drive_warnings)
+    failed = record.get("failed_drives")
+    failed_drives = frozenset(map(str, failed) if isinstance(failed, list) else ())
+    return ListedCard(device, serial, nqn, uuid, state, paths, drive_error, drive_warnings, failed_drives)
 
 
 def parse_card_list(text: str) -> tuple[ListedCard, ...]:

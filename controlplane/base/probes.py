@@ -51,6 +51,8 @@ async def serve_probes(
     stopping: asyncio.Event,
     metrics: Callable[[], str] | None = None,
     not_ready: Callable[[], str | None] = lambda: None,
+    *,
+    has_started: Callable[[], bool] | None = None,
 ) -> AsyncIterator[None]:
     """Serve `/livez` and `/readyz` on the running event loop, so that a blocked loop fails both probes.
 
@@ -61,6 +63,7 @@ async def serve_probes(
         metrics: Returns the body of `/metrics`. The body must be precomputed, because unauthenticated clients
             can request it at any rate.
         not_ready: Returns a further reason to fail `/readyz`, or None.
+        has_started: If given, `/startupz` passes once this returns True.
 
     Raises:
         ProbeAddressError: The address cannot be bound.
@@ -90,7 +93,13 @@ async def serve_probes(
             return Response.error(HTTPStatus.NOT_FOUND)
         return Response(encode(metrics()), content_type=_METRICS_TYPE)
 
-    handler = route({("GET", "/livez"): live, ("GET", "/readyz"): ready, ("GET", "/metrics"): scrape})
+    async def started(_: Request) -> Response:
+        if has_started is None:
+            return Response.error(HTTPStatus.NOT_FOUND)
+        return Response(b"ok\n") if has_started() else Response.error(HTTPStatus.SERVICE_UNAVAILABLE)
+
+    paths = {"/livez": live, "/readyz": ready, "/startupz": started, "/metrics": scrape}
+    handler = route({("GET", path): respond for path, respond in paths.items()})
     server = serve_http(parse_host_port(address), handler, urgent_paths=("/livez", "/readyz"))
     async with AsyncExitStack() as stack:
         try:

@@ -102,7 +102,13 @@ class ControlProcess:
         async with AsyncExitStack() as stack:
             stack.push_async_callback(self._dataplane.close)
             await stack.enter_async_context(
-                serve_probes(config.metrics, self._watchdog.problem, self.stop, lambda: self._status.text)
+                serve_probes(
+                    config.metrics,
+                    self._watchdog.problem,
+                    self.stop,
+                    lambda: self._status.text,
+                    has_started=lambda: self._status.has_shown_plan,
+                )
             )
             log_start()
             served = await self._served_plan()

@@ -58,6 +58,10 @@ class StatusWriter:
         dataplane: Client to poll.
         build_status: Builds the status from the dataplane's response, or from None if the call failed.
         on_status: Receives each response or error before `build_status` runs.
+
+    Attributes:
+        text: The latest status as Prometheus text.
+        has_shown_plan: True once `text` has described a plan that the dataplane serves.
     """
 
     def __init__(
@@ -71,6 +75,7 @@ class StatusWriter:
         self._changed = asyncio.Event()
         self._write_error: str | None = None
         self.text = ""
+        self.has_shown_plan = False
 
     def touch(self) -> None:
         """Request an early rewrite."""
@@ -87,7 +92,9 @@ class StatusWriter:
                 self._interval = PollInterval()
 
     async def _write(self, response: dataplane_pb2.GetStatusResponse | None) -> None:
-        self.text = render(self._build_status(response))
+        status = self._build_status(response)
+        self.text = render(status)
+        self.has_shown_plan |= status.plan is not None and status.plan_in_sync
         try:
             await asyncio.to_thread(write_atomically, self._path, self.text, 0o644, durable=False)
         except OSError as error:

@@ -178,12 +178,15 @@ CardRecord record_of(const CardConfig& card, std::vector<Address> addresses) {
           .running = true};
 }
 
-// Returns "PATH: REASON" for each drive, or nullopt if there is none.
-std::optional<std::string> describe(const std::vector<DriveProblem>& problems) {
+// Sets the record's `failed_drives`, and its `drive_error` to "PATH: REASON" for each drive.
+void set_failed_drives(CardRecord& record, const std::vector<DriveProblem>& problems) {
   std::string text;
-  for (const DriveProblem& problem : problems)
+  record.failed_drives.clear();
+  for (const DriveProblem& problem : problems) {
     text.append(text.empty() ? "" : "; ").append(problem.drive).append(": ").append(problem.reason);
-  return problems.empty() ? std::nullopt : std::optional(text);
+    record.failed_drives.push_back(problem.drive);
+  }
+  record.drive_error = problems.empty() ? std::nullopt : std::optional(text);
 }
 
 struct StoppedWhileWaiting : std::exception {};
@@ -195,8 +198,10 @@ std::optional<Storage> wait_for_storage(const CardConfig& card, CardFileSpec spe
   auto record = record_of(card, {});
   spec.on_waiting = [&](const std::vector<DriveProblem>& awaited) {
     if (signals.received()) throw StoppedWhileWaiting();
-    const auto error = describe(awaited);
-    if (error == std::exchange(record.drive_error, error)) return;
+    const auto previous = record.drive_error;
+    set_failed_drives(record, awaited);
+    const auto& error = record.drive_error;
+    if (error == previous) return;
     if (error)
       log_event(Level::warning, "drive_awaited", {{"error", *error}, {"wait_s", card.drive_wait.count()}});
     registration.publish(record);
@@ -263,7 +268,7 @@ nlohmann::ordered_json card_stats(const CardConfig& card, const Target& target, 
 CardRecord serving_record(const CardConfig& card, const std::vector<Address>& addresses,
                           const Storage& storage, const DriveReport& report) {
   auto record = record_of(card, addresses);
-  record.drive_error = describe(report.failed);
+  set_failed_drives(record, report.failed);
   record.drive_warnings = report.slow;
   std::ranges::copy(report.full, std::back_inserter(record.drive_warnings));
   if (storage.file != nullptr)

@@ -22,6 +22,7 @@ struct CardRecord {
   std::vector<Address> addresses;
   bool running{false};                         // derived from the lock, not stored
   std::optional<std::string> drive_error{};    // path and error of each failed or awaited drive
+  std::vector<std::string> failed_drives{};    // the paths in `drive_error`
   std::vector<DriveProblem> drive_warnings{};  // slow, full and unused drives, which do not stop the card
 
   // Returns false during startup, before the addresses are published.

@@ -34,6 +34,7 @@ def test_card_names_the_drive_that_it_waits_for_and_stops_meanwhile(
         [listed] = list_cards(tmp_path)
         assert listed["state"] == "stopped"
         assert listed["drive_error"].startswith(f"{tmp_path}/drive1:")
+        assert listed["failed_drives"] == [f"{tmp_path}/drive1"]
         assert waiting.stop() == 0
 
     late.rename(tmp_path / "drive1")

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from akv.server.log import configure_log, relay
+from akv.server.log import LogLine, configure_log, relay
 from controlplane.base.logging import MAX_LOG_KEYS, get_logger
 from tests.support.procs import Program
 
@@ -31,14 +31,15 @@ def line(event: str, level: str = "info", **fields: object) -> str:
 
 def test_a_cards_event_keeps_its_level_and_fields(capsys: pytest.CaptureFixture[str]) -> None:
     configure_log({}, is_single_server=True)
-    assert relay("card A", line("drive_dropped", "error", path="/a")) == "drive_dropped (path: /a)"
+    relayed = relay("card A", line("drive_dropped", "error", path="/a"))
+    assert relayed == LogLine("drive_dropped (path: /a)", "drive_dropped")
     assert capsys.readouterr().err.endswith(' level=error event=drive_dropped program="card A" path=/a\n')
 
 
 @pytest.mark.parametrize("text", ["Traceback:", "[1]", '{"event": 1}', line("a", "loud"), "100% %s"])
 def test_other_output_becomes_an_event(text: str, capsys: pytest.CaptureFixture[str]) -> None:
     configure_log({"log_format": "json"}, is_single_server=True)
-    assert relay("card A", text) == text
+    assert relay("card A", text) == LogLine(text)
     event = json.loads(capsys.readouterr().err)
     assert (event["program"], event["text"]) == ("card A", text)
 
