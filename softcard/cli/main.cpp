@@ -53,6 +53,7 @@ struct ServeArguments {
   std::vector<std::pair<std::string, std::string>> absent_drives;
   std::chrono::seconds::rep drive_wait_s{kDefaultDriveWait.count()};
   bool reuse_drives{false};
+  std::uint64_t epoch{0};
   bool direct{false};
   bool print_min_memory{false};
   double dwpd{kDefaultDwpd};
@@ -122,6 +123,9 @@ void add_drive_options(CLI::App& serve, ServeArguments& arguments) {
       .add_flag("--reuse-drives", arguments.reuse_drives,
                 "Also format a --file that belongs to another card, unless that card is running")
       ->needs(file);
+  serve.add_option("--epoch", arguments.epoch, "Start empty unless the previous run had the same number")
+      ->needs(file)
+      ->capture_default_str();
   serve.add_flag("--direct", arguments.direct, "Bypass the page cache (O_DIRECT); requires --file");
   serve
       .add_option("--dwpd", arguments.dwpd,
@@ -356,6 +360,7 @@ void apply_drive_options(const ServeArguments& arguments, CardConfig& card) {
     card.supplied[path] = {.absence = reason};
   card.drive_wait = std::chrono::seconds(arguments.drive_wait_s);
   card.reuse_drives = arguments.reuse_drives;
+  card.epoch = arguments.epoch;
   if (arguments.direct && card.files.empty()) throw std::invalid_argument("direct requires --file");
   card.direct = arguments.direct;
   const bool valid_dwpd = arguments.dwpd >= 0.01 && arguments.dwpd <= 100'000;  // CLI::Range accepts NaN

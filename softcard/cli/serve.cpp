@@ -153,7 +153,8 @@ CardFileSpec file_spec_of(const CardConfig& card, FaultInjector& faults) {
           .faults = &faults,
           .supplied = card.supplied,
           .drive_wait = card.drive_wait,
-          .reuse_drives = card.reuse_drives};
+          .reuse_drives = card.reuse_drives,
+          .epoch = card.epoch};
 }
 
 Storage open_storage(const CardConfig& card, const CardFileSpec& spec) {

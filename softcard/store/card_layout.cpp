@@ -119,6 +119,7 @@ Superblock plan_layout(const CardFileSpec& spec, std::size_t drives) {
     const auto stripe_bytes = std::clamp(spec.capacity / kTargetSegments, kDirectAlign, kMaxStripeBytes);
     plan.stripe_bytes = static_cast<std::uint32_t>(std::bit_floor(stripe_bytes));
   }
+  plan.epoch = spec.epoch;
   plan.capacity = spec.capacity;
   plan.max_value_bytes = value_limit(spec);
   if (plan.max_value_bytes < kMinValueBytes) {
@@ -141,6 +142,7 @@ std::optional<std::string> reason_to_format(const Superblock& found, std::uint64
   if (found.version != kFileVersion)
     return "the format version changed" + from_to(found.version, kFileVersion);
   if (!is_intact(found)) return "the superblock is damaged";
+  if (found.epoch != spec.epoch) return "it may hold cleared blocks (its epoch has changed)";
   if (file_bytes < found.file_bytes())
     return "the file was truncated" + from_to(found.file_bytes(), file_bytes) + " bytes";
   if (spec.direct && found.align != kDirectAlign) return "the records are not aligned for --direct";

@@ -46,6 +46,9 @@ struct CardFileSpec {
   std::map<std::filesystem::path, SuppliedDrive> supplied{};
   std::chrono::seconds drive_wait{0};  // time to wait for an unavailable drive before the card starts empty
   bool reuse_drives{false};            // allows formatting a drive that belongs to another, stopped card
+  // The card keeps only values that it stored with the same epoch. A new epoch thus empties the card exactly
+  // once, whenever its drives are available.
+  std::uint64_t epoch{0};
   // Called repeatedly with the unavailable drives while the card waits for them, and with an empty list when
   // the wait is over. The callback may throw to abort the wait.
   std::function<void(const std::vector<DriveProblem>&)> on_waiting{};

@@ -44,10 +44,11 @@ struct CardConfig {
   nvme::Uuid uuid{};                         // namespace UUID
   std::uint64_t capacity{0};                 // bytes per drive
   std::vector<std::filesystem::path> files;  // the drives; empty for a card in memory
-  // See CardFileSpec for `supplied`, `drive_wait` and `reuse_drives`.
+  // See CardFileSpec for `supplied`, `drive_wait`, `reuse_drives` and `epoch`.
   std::map<std::filesystem::path, SuppliedDrive> supplied;
   std::chrono::seconds drive_wait{kDefaultDriveWait};
   bool reuse_drives{false};
+  std::uint64_t epoch{0};
   bool direct{false};             // use O_DIRECT
   std::uint16_t file_readers{8};  // reader threads per drive
   std::uint64_t max_keys{0};      // file store only; 0 derives the limit from the capacity

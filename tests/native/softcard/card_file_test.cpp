@@ -151,6 +151,13 @@ TEST_P(ChangedCard, OtherFormatVersionEmptiesIt) {
   }
 }
 
+TEST_P(ChangedCard, AnotherEpochEmptiesIt) {
+  for (const std::uint64_t epoch : {std::uint64_t{7}, std::uint64_t{0}}) {
+    card.epoch = epoch;
+    expect_emptied("epoch");
+  }
+}
+
 TEST_P(ChangedCard, TruncationEmptiesIt) {
   const auto whole = fs::file_size(directory_.file());
   for (const std::uint64_t size : {whole - 1, whole / 2, sizeof(Superblock)}) {
