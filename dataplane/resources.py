@@ -160,7 +160,9 @@ def _backend_bytes(config: GatewayConfig) -> int:
     The result includes SPDK's heap, which is not in hugepages and so counts against the memory limit.
     """
     spdk = config.storage_backend == "kv-spdk"
-    paths = max(len(config.storage_devices or []), DEFAULT_CARD_LIMIT)
+    # Do not count a list that peers supply, because a peer with many paths could then prevent a restart.
+    listed = 0 if config.dynamic_devices else len(config.storage_devices or [])
+    paths = max(listed, DEFAULT_CARD_LIMIT)
     # Budget for the maximum number of cards in two cases: if cards can join while this process runs, and with
     # SPDK over RDMA, which pins the whole heap regardless of the number of cards.
     cards_can_join = config.cluster_hostname or config.dynamic_devices

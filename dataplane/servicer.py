@@ -173,11 +173,12 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
     async def MergeClears(
         self, request: dataplane_pb2.MergeClearsRequest, context: _Context
     ) -> dataplane_pb2.MergeClearsResponse:
-        offered = {name: Clear(clear.time, clear.nonce) for name, clear in request.clears.items()}
-        merged = await asyncio.shield(self._generations.merge(offered))
-        return dataplane_pb2.MergeClearsResponse(
-            clears={name: dataplane_pb2.PendingClear(**clear._asdict()) for name, clear in merged.items()}
-        )
+        offered = {clear.name: Clear(clear.time, clear.nonce) for clear in request.clears}
+        table = await asyncio.shield(self._generations.merge(offered))
+        response = dataplane_pb2.MergeClearsResponse(lost=table.lost)
+        for name, clear in table.clears.items():
+            response.clears.add(name=name, time=clear.time, nonce=clear.nonce, own=name in table.own)
+        return response
 
     async def _check_release(self, release: str, context: _Context) -> None:
         """Abort the RPC if the caller's release is incompatible. The current plan stays in effect."""

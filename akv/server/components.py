@@ -22,6 +22,7 @@ from akv.server.gateway import Gateway
 from akv.server.log import configure_log
 from akv.server.modes import Mode
 from akv.server.peers.discovery import Discovery
+from akv.server.peers.joining import prepare_clears
 from akv.server.settings import SettingsSource
 from akv.server.validation import Baseline, host_defaults, require_runnable
 from akv.v1 import cluster_pb2 as pb
@@ -83,6 +84,7 @@ class Server:
     Attributes:
         gateway: None until `configure` is called, and while the mode runs no gateway.
         discovery: None unless the server has peers.
+        given_up_clears: The clears that the server gave up at its start in order to join its peers, or None.
         reload_error: The reason why the latest reload was refused, or None.
         gateway_grace: Until this deadline, the gateway is expected to be starting.
 
@@ -99,6 +101,7 @@ class Server:
         self._min_memory = {spec: min_memory(spec) for spec in cards}
         self.budget = self._plan_budget()
         self.mode.prepare()
+        self._card_epoch, self.given_up_clears = prepare_clears(self.paths.work, self.mode.peers)
         self._reservations = ExitStack()
         self._control_port = self._reserve_port()
         self._dataplane_port = self._reserve_port()
@@ -198,6 +201,7 @@ class Server:
             f"--dwpd={self.options.dwpd}",
             f"--dwpd-share={disk_share(spec, list(self._min_memory))}",
             f"--drive-wait-s={self.options.drive_wait}",
+            f"--epoch={self._card_epoch}",
             f"--index-memory={index_memory}",
         ]
         if self.budget.card_spare_memory is not None:

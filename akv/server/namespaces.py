@@ -26,15 +26,13 @@ _POLL_SECONDS = 0.5
 async def list_namespaces(gateway: Gateway, discovery: Discovery | None) -> dict[str, pb.CacheNamespace]:
     """Return the namespaces that have a client or were cleared, by name.
 
-    A peer that has not confirmed all clears counts as behind in every cleared namespace.
-
     Raises:
         Unavailable: The dataplane does not answer.
     """
     try:
         cleared = await gateway.client.list_clears()
         status = await gateway.client.get_status()
-        behind = await discovery.peers_behind(gateway) if discovery else {}
+        clears = (await discovery.merge_clears(gateway, {})).clears if discovery else {}
     except DataplaneError as error:
         raise Unavailable(f"the gateway does not answer ({error}); run akv status") from error
     namespaces = {namespace.name: namespace for namespace in cleared}
@@ -43,7 +41,8 @@ async def list_namespaces(gateway: Gateway, discovery: Discovery | None) -> dict
         namespaces.setdefault(name, pb.CacheNamespace(name=name, generation=generation))
     for name, namespace in namespaces.items():
         namespace.gateways = int(name in in_use)
-        namespace.gateways_behind = len(behind) if namespace.cleared else 0
+        if discovery is not None and name in clears:
+            namespace.gateways_behind = len(discovery.peers_behind(name, clears[name]))
     return dict(sorted(namespaces.items()))
 
 
@@ -64,25 +63,26 @@ async def clear_namespace(gateway: Gateway, discovery: Discovery | None, name: s
     before = (await list_namespaces(gateway, discovery)).get(name, pb.CacheNamespace())
     await asyncio.to_thread(_clear, gateway.config, name)
     if discovery is not None:
-        await _wait_for_peers(gateway, discovery)
+        await _wait_for_peers(gateway, discovery, name)
     namespace = (await list_namespaces(gateway, discovery))[name]
     namespace.gateways = before.gateways
     return namespace
 
 
-async def _wait_for_peers(gateway: Gateway, discovery: Discovery) -> None:
+async def _wait_for_peers(gateway: Gateway, discovery: Discovery, name: str) -> None:
     deadline = Deadline(_CLEAR_SECONDS)
     try:
-        while behind := await discovery.peers_behind(gateway):
-            if deadline.expired or not any(behind.values()):
-                addresses = ", ".join(behind)
-                raise Unavailable(
-                    f"the namespace is cleared here, but not yet on {addresses}; a peer serves the old "
-                    "blocks until it reaches a server that has the clear, so run akv status there"
-                )
-            await asyncio.sleep(_POLL_SECONDS)
+        clear = (await discovery.merge_clears(gateway, {})).clears[name]
     except DataplaneError as error:
         raise Unavailable(f"the gateway stopped answering after the clear ({error}); try again") from error
+    while behind := discovery.peers_behind(name, clear):
+        if deadline.expired or not any(behind.values()):
+            addresses = ", ".join(behind)
+            raise Unavailable(
+                f"the namespace is cleared here, but not yet on {addresses}; a peer serves the old blocks "
+                "until it reaches a server that has the clear, so run akv status there"
+            )
+        await asyncio.sleep(_POLL_SECONDS)
 
 
 def _clear(config: GatewayConfig, name: str) -> None:

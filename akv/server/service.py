@@ -60,7 +60,8 @@ async def serve(cards: Mapping[CardSpec, DriveAccess], options: ServerOptions, a
         stack.push_async_callback(server.close)
         await configure_at_start(server)
         if server.discovery:
-            await stack.enter_async_context(server.discovery.listen(server.listen_addresses(PEER_PORT)))
+            stack.push_async_callback(server.discovery.listeners.close)
+            await server.discovery.listeners.open(path.traddr for path in server.listen_addresses(PEER_PORT))
         tasks = _start(stack, (card.keep_running() for card in server.cards))
         tasks += _start(stack, [_run_gateway(server, reload)])
         if server.mode.serves_api and (gateway := server.gateway):

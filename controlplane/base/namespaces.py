@@ -1,5 +1,9 @@
 """The names and clears of cache namespaces. The gateway applies the same rule to the name in a HELLO."""
 
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import NamedTuple
 
 MAX_NAME_BYTES = 128
@@ -8,7 +12,7 @@ MAX_PLAN_BYTES = 64 << 20
 
 
 class Clear(NamedTuple):
-    """A clear that no cluster has recorded (docs/design/clears.md). A greater clear replaces a lesser one.
+    """A clear that no cluster has recorded (docs/design/clears.md).
 
     Attributes:
         time: Unix time in seconds, which increases with each clear of the namespace.
@@ -17,6 +21,25 @@ class Clear(NamedTuple):
 
     time: float
     nonce: str
+
+    def replaces(self, known: Clear | None) -> bool:
+        """Return True if this clear is later than `known`, which is None if the namespace has no clear."""
+        return known is None or self > known
+
+
+@dataclass(frozen=True, slots=True)
+class ClearTable:
+    """The clears in effect on a gateway without a cluster.
+
+    Attributes:
+        clears: The latest clear of each namespace, in the order of the namespaces' first clears.
+        own: The namespaces that were cleared on this gateway, and not only on peers.
+        lost: The saved clears were damaged, so the gateway uses generations that no peer has.
+    """
+
+    clears: Mapping[str, Clear]
+    own: frozenset[str] = frozenset()
+    lost: bool = False
 
 
 def is_namespace_name(name: str) -> bool:

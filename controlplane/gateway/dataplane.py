@@ -8,7 +8,7 @@ import grpc
 
 from akv.v1 import cache_pb2, dataplane_pb2, dataplane_pb2_grpc, plan_pb2
 from controlplane.base.addresses import unix_target
-from controlplane.base.namespaces import MAX_PLAN_BYTES, Clear
+from controlplane.base.namespaces import MAX_PLAN_BYTES, Clear, ClearTable
 from controlplane.base.nvme import CardPath
 from controlplane.base.version import package_version
 from controlplane.model.generations import GenerationTable
@@ -207,20 +207,22 @@ class DataplaneClient:
             raise _failure("ListClears", error) from error
         return list(response.namespaces)
 
-    async def merge_clears(self, clears: dict[str, Clear]) -> dict[str, Clear]:
-        """Offer peers' clears to the dataplane, and return the clears in effect, by namespace name.
+    async def merge_clears(self, clears: dict[str, Clear]) -> ClearTable:
+        """Offer peers' clears to the dataplane, and return the clears in effect.
 
         Raises:
             DataplaneError: The dataplane is not running or did not answer in time.
         """
-        request = dataplane_pb2.MergeClearsRequest(
-            clears={name: dataplane_pb2.PendingClear(**clear._asdict()) for name, clear in clears.items()}
-        )
+        request = dataplane_pb2.MergeClearsRequest()
+        for name, clear in clears.items():
+            request.clears.add(name=name, time=clear.time, nonce=clear.nonce)
         try:
             response = await self._stub.MergeClears(request, timeout=CALL_SECONDS)
         except grpc.aio.AioRpcError as error:
             raise _failure("MergeClears", error) from error
-        return {name: Clear(clear.time, clear.nonce) for name, clear in response.clears.items()}
+        merged = {clear.name: Clear(clear.time, clear.nonce) for clear in response.clears}
+        own = frozenset(clear.name for clear in response.clears if clear.own)
+        return ClearTable(merged, own, lost=response.lost)
 
     async def disconnected(self) -> None:
         """Wait until the connection is lost."""

@@ -1,8 +1,8 @@
 # shellcheck shell=bash
 # The part of install-awide-cluster.sh that removes akv from a host.
 
-# The files in which dataplane/generations.py records clears. Without them, cleared blocks would become
-# visible again.
+# The files in which dataplane/saved_generations.py records clears. Without them, cleared blocks would
+# become visible again.
 readonly clear_files=(has_local_clears namespace_generations)
 
 # copy_state TARGET NAME...: copies each existing file NAME from $server_dir, reading it as the directory's

@@ -127,6 +127,16 @@ class PeerServer:
         what = f"{self.host.name} to list {expected}"
         wait_until(is_listed, what, _WAIT_SECONDS, every=_POLL_SECONDS, processes=[self.program])
 
+    def wait_alarm(self, name: str) -> dict[str, str]:
+        """Wait until `akv status` lists an alarm, and return the alarm."""
+
+        def find() -> dict[str, str] | None:
+            return next((alarm for alarm in self.status()["alarms"] if alarm["name"] == name), None)
+
+        return wait_until(
+            find, f"the alarm {name}", _WAIT_SECONDS, every=_POLL_SECONDS, processes=[self.program]
+        )
+
     def received_bytes(self) -> int:
         counters = Path(f"/proc/{self.program.pid}/net/dev").read_text()
         return int(counters.partition("eth0:")[2].split()[0])

@@ -16,6 +16,7 @@ from akv.server.errors import ServerError
 from akv.server.gateway import Gateway
 from akv.server.health.checks import check_socket
 from akv.server.health.snapshot import Snapshot
+from akv.server.peers.joining import REPEAT_ADVICE
 from akv.server.peers.protocol import PEER_PORT
 from controlplane.base.programs import find_program
 from controlplane.base.server_paths import ServerPaths, default_paths, user_paths
@@ -60,6 +61,8 @@ def announce(server: Server, snapshot: Snapshot) -> None:
         last_port = max((int(card.addresses[0].trsvcid) for card in server.cards), default=None)
         ports = f"ports {PEER_PORT}-{last_port}" if last_port else f"port {PEER_PORT}"
         print(f"Peers:   {', '.join(server.mode.peers.names)} (they must reach this server's TCP {ports})")
+    if server.given_up_clears:
+        print(f"Note:    {server.given_up_clears.text}; {REPEAT_ADVICE}")
     if server.endpoint.address:
         print(f"Metrics: http://{server.endpoint.address}/metrics")
     problems = snapshot.gateway.problems if snapshot.gateway else {}

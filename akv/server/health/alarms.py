@@ -31,7 +31,7 @@ def list_alarms(snapshot: Snapshot) -> list[Alarm]:
         alarms.append(Alarm("warning", "drive-unused", str(path), reason, "once it works, delete this pod"))
     explained = {card.serial for card in snapshot.cards if card.problem}
     if snapshot.sharing is not None:
-        alarms += sharing_alarms(snapshot.sharing, snapshot.connections)
+        alarms += sharing_alarms(snapshot.host, snapshot.sharing, snapshot.connections)
         own = {card.serial for card in snapshot.cards}
         explained |= {card.serial for card in snapshot.connections if not card.active} - own
     if snapshot.gateway is not None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import grp
 import stat
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +14,8 @@ from akv.server.gateway import Gateway
 from akv.server.health.alarms import LOG_REMEDY, list_alarms
 from akv.server.health.local_reads import check_local_reads, worker_rate
 from akv.server.health.snapshot import Snapshot
+from akv.server.peers.clears import COMMON_CLEARS
+from akv.server.peers.joining import REPEAT_ADVICE
 from akv.v1 import dataplane_pb2
 from controlplane.base.throughput import DRIVE_RATE
 from controlplane.base.units import format_bytes
@@ -38,6 +40,7 @@ def check_server(server: Server, gateway: Gateway, snapshot: Snapshot) -> list[F
     errors = {card.serial: card.metrics["errors_total"] for card in cards}
     serving = {card.serial: card.stats for card in snapshot.cards if card.stats and not card.problem}
     findings += (_check_card(serial, stats, errors.get(serial, 0)) for serial, stats in serving.items())
+    findings += _check_clears(server)
     findings += _check_index(server, list(serving.values()))
     findings += check_local_reads(cards)
     findings += _check_speed(server, gateway, cards)
@@ -75,6 +78,15 @@ def _check_card(serial: str, stats: Mapping[str, Any], errors: int) -> Finding:
         return warning(name, "the card uses blocking I/O", remedy)
     reason = stats.get("started_empty")
     return ok(name, f"started empty, because {reason}" if reason else "started with its blocks")
+
+
+def _check_clears(server: Server) -> Iterator[Finding]:
+    if server.given_up_clears is not None:
+        yield warning("clears-given-up", f"at its start, {server.given_up_clears.text}", REPEAT_ADVICE)
+    table = server.discovery.clears if server.discovery else None
+    if table is not None and len(table.clears) >= COMMON_CLEARS:
+        text = f"{len(table.clears):,} namespaces are cleared, so further clears reach the peers more slowly"
+        yield warning("clears-full", text, "see docs/operate/tenants.md#free-the-records-of-old-clears")
 
 
 def _check_speed(

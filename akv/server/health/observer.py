@@ -38,7 +38,13 @@ async def observe(server: Server) -> Snapshot:
     listing = CardCollector(reading, server.card_list.failures)
     sharing = None
     if discovery := server.discovery:
-        sharing = SharingState(discovery.peers, discovery.names.members, dict(discovery.names.errors))
+        sharing = SharingState(
+            discovery.peers,
+            discovery.names.members,
+            dict(discovery.names.errors),
+            unlisted=discovery.unlisted.hosts(time.monotonic()),
+            has_lost_clears=discovery.clears is not None and discovery.clears.lost,
+        )
     return Snapshot(
         socket.gethostname(), cards, gateway, listing, alarms, server.options.unavailable_drives, sharing
     )

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from akv.server.health.snapshot import SharingState
-from akv.server.peers.table import MAX_STRIKES, Peer
+from akv.server.peers.lookups import LATE_SECONDS
+from akv.server.peers.table import Peer
 from akv.v1.dataplane_pb2 import CardStatus
 from controlplane.base.nvme import MAX_CARD_LIMIT
 from controlplane.model.alarms import Alarm
@@ -13,13 +14,23 @@ from controlplane.model.alarms import Alarm
 _DUPLICATE_REMEDY = (
     "one server is a copy of the other; restart one of them with blank drives, and without its drives.json"
 )
+_UNLISTED_REMEDY = "give every server the same --peers, and restart the servers whose list changed"
+_SLOW_REMEDY = (
+    "check the peer's load and the network; until then, stop the peer, or lower lookup_timeout_ms here"
+)
 
 
-def sharing_alarms(sharing: SharingState, connections: Sequence[CardStatus]) -> Iterator[Alarm]:
+def sharing_alarms(host: str, sharing: SharingState, connections: Sequence[CardStatus]) -> Iterator[Alarm]:
     """Yield the alarms about all names and peers, given the gateway's connections to its cards."""
     for name, error in sharing.name_errors.items():
         remedy = "correct --peers or repair DNS; the name keeps its previous addresses meanwhile"
         yield Alarm("warning", "peer-unresolved", name, error, remedy)
+    for address, name in sharing.unlisted.items():
+        text = f"{name} uses this server's cards, but is missing from this server's --peers"
+        yield Alarm("warning", "peer-unlisted", address, text, _UNLISTED_REMEDY)
+    if sharing.has_lost_clears:
+        text = "the saved clears were damaged, so this server has lost its blocks and shares none"
+        yield Alarm("warning", "clears-lost", host, text, "restart akv serve, which then empties its cards")
     for peer in sharing.peers:
         yield from _peer_alarms(peer, connections)
 
@@ -43,10 +54,19 @@ def _peer_alarms(peer: Peer, connections: Sequence[CardStatus]) -> Iterator[Alar
         text = f"the gateway has {MAX_CARD_LIMIT} cards, and cannot add {', '.join(peer.without_slot)}"
         remedy = "divide the servers into smaller groups of peers, or raise --drives-per-card"
         yield Alarm("warning", "card-without-slot", peer.address, text, remedy)
-    if peer.rounds_behind >= MAX_STRIKES:
-        text = "the peer does not fetch this server's clears, so the cleared namespaces are not shared"
-        remedy = "add this server to the peer's --peers, and run akv status there"
-        yield Alarm("warning", "peer-behind", peer.address, text, remedy)
+    if peer.answer is not None and not peer.answer.lists_caller:
+        text = f"this server is missing from the --peers of {peer.answer.host}, which gets none of its blocks"
+        yield Alarm("warning", "peer-unlisted", peer.address, text, _UNLISTED_REMEDY)
+    if peer.excess_clears:
+        text = f"this server has refused {peer.excess_clears} of the peer's clears"
+        remedy = "stop the peer, or the client there that clears so many namespaces, and check its clock"
+        yield Alarm("warning", "clears-refused", peer.address, text, remedy)
+    if peer.answer is not None and any(history.is_slow for history in peer.lookups.values()):
+        text = (
+            f"{peer.answer.host} takes more than {LATE_SECONDS * 1000:g} ms for most lookups, which also "
+            "delays this server's own conversations"
+        )
+        yield Alarm("warning", "peer-slow", peer.address, text, _SLOW_REMEDY)
     serials = {card.serial for card in peer.cards}
     for card in connections:
         if card.serial in serials and card.fault and not card.active:

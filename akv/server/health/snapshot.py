@@ -51,11 +51,15 @@ class SharingState:
     Attributes:
         names: The name in `--peers` that resolves to each IP address.
         name_errors: The reason for each name whose latest lookup failed.
+        unlisted: The host name of each server that uses this server's cards but is not its peer, by address.
+        has_lost_clears: The saved clears were damaged while the server was running.
     """
 
     peers: Sequence[Peer]
     names: Mapping[str, str] = field(default_factory=dict)
     name_errors: Mapping[str, str] = field(default_factory=dict)
+    unlisted: Mapping[str, str] = field(default_factory=dict)
+    has_lost_clears: bool = False
 
 
 @dataclass(frozen=True, slots=True)

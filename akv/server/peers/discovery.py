@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import hashlib
-import json
 import secrets
 import socket
-from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+import time
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain, islice
 from pathlib import Path
@@ -16,20 +14,19 @@ from pathlib import Path
 import psutil
 
 from akv.server.card import Card
-from akv.server.errors import ServerError
-from akv.server.gateway import Gateway, storage_devices
-from akv.server.peers.messages import Answer, Failure, Inquiry, PeerCard
-from akv.server.peers.names import MAX_ADDRESSES, POLL_SECONDS, PeerNames
+from akv.server.gateway import Gateway
+from akv.server.peers.callers import UnlistedCallers
+from akv.server.peers.clears import clears_digest, own_clears, relayed_clears, select_clears
+from akv.server.peers.listeners import Listeners
+from akv.server.peers.messages import MAX_ADDRESSES, Answer, Failure, Inquiry, PeerCard
+from akv.server.peers.names import POLL_SECONDS, PeerNames
 from akv.server.peers.protocol import ask, inquiry_handler
 from akv.server.peers.secret import PeerSecret
-from akv.server.peers.table import Peer, update_peers
-from controlplane.base.addresses import HostPort
+from akv.server.peers.table import Peer, peer_devices, update_peers
 from controlplane.base.backoff import Backoff
 from controlplane.base.disk_errors import error_text
-from controlplane.base.http.server import serve_http
 from controlplane.base.logging import get_logger
-from controlplane.base.namespaces import Clear
-from controlplane.base.nvme import CardPath
+from controlplane.base.namespaces import Clear, ClearTable
 from controlplane.base.tasks import until_first
 from controlplane.base.version import package_version
 from controlplane.gateway.dataplane import DataplaneError
@@ -55,58 +52,50 @@ class Discovery:
     Attributes:
         names: The peers' names and addresses.
         peers: The other servers, as of the latest round of requests.
+        clears: This server's clears, or None until the dataplane has answered.
+        unlisted: The servers that use this server's cards, but are not its peers.
+        listeners: The sockets at which this server answers. The caller must open and close them.
     """
 
     def __init__(self, settings: PeerSettings, cards: Sequence[Card], state_dir: Path) -> None:
         self.names = PeerNames(settings.names, state_dir / "peers.json")
         self.peers: Sequence[Peer] = ()
+        self.clears: ClearTable | None = None
+        self.unlisted = UnlistedCallers()
+        self.listeners = Listeners(inquiry_handler(settings.secret, self._describe))
         self._secret = settings.secret
         self._cards = cards
         self._instance = secrets.token_hex(16)
         self._addresses = _interface_addresses()
         self._asked: set[str] = set()
-        self._clears: dict[str, Clear] | None = None
         self._clears_digest = ""
-
-    @asynccontextmanager
-    async def listen(self, addresses: Iterable[CardPath]) -> AsyncIterator[None]:
-        """Answer the peers over TCP at `addresses` while the context is active.
-
-        Raises:
-            ServerError: An address cannot be bound.
-        """
-        handler = inquiry_handler(self._secret, self._describe)
-        async with AsyncExitStack() as stack:
-            for address in {HostPort(path.traddr, int(path.trsvcid)) for path in addresses}:
-                try:
-                    await stack.enter_async_context(serve_http(address, handler))
-                except OSError as error:
-                    raise ServerError(
-                        f"--peers: cannot listen on {address}: {error.strerror}; free the port, or pass "
-                        "--card-address with another address of this host"
-                    ) from error
-            yield
 
     async def run(self, gateway: Gateway) -> None:
         """Follow the peers until cancelled."""
         await until_first(self.names.run(), self._poll(gateway))
 
-    async def peers_behind(self, gateway: Gateway) -> dict[str, bool]:
-        """Return the peers that have not confirmed this server's clears.
+    def peers_behind(self, name: str, clear: Clear) -> dict[str, bool]:
+        """Return the peers that have confirmed neither `clear` of the namespace `name` nor a later clear.
 
         Returns:
             For each such address, and each name that has never resolved, whether a confirmation may follow.
+        """
+        behind = {host: host not in self.names.errors for host in self.names.unresolved}
+        behind |= dict.fromkeys(self.names.members.keys() - self._asked, True)
+        for peer in self.peers:
+            if peer.answer is None or clear.replaces(peer.answer.clear_of(name)):
+                behind[peer.address] = peer.failure is None
+        return behind
+
+    async def merge_clears(self, gateway: Gateway, offered: dict[str, Clear]) -> ClearTable:
+        """Pass the peers' clears to the dataplane, and return the clears in effect, with the clients' latest.
 
         Raises:
             DataplaneError: The dataplane does not answer.
         """
-        await self._merge_clears(gateway, ())
-        behind = {name: name not in self.names.errors for name in self.names.unresolved}
-        behind |= dict.fromkeys(self.names.members.keys() - self._asked, True)
-        for peer in self.peers:
-            if peer.answer is None or peer.answer.clears_digest != self._clears_digest:
-                behind[peer.address] = peer.failure is None
-        return behind
+        self.clears = await gateway.client.merge_clears(offered)
+        self._clears_digest = clears_digest(self.clears)
+        return self.clears
 
     async def _poll(self, gateway: Gateway) -> None:
         backoff = Backoff(_FIRST_RETRY_SECONDS, POLL_SECONDS)
@@ -122,26 +111,48 @@ class Discovery:
                 await asyncio.sleep(POLL_SECONDS)
 
     async def _ask_peers(self, gateway: Gateway) -> None:
-        await self._merge_clears(gateway, ())
+        known = (await self.merge_clears(gateway, {})).clears
+        digest = self._clears_digest
         self._addresses = _interface_addresses()
         members = self.names.members
+        await self.listeners.follow(members)
         addresses = dict.fromkeys([*members, *(peer.address for peer in self.peers)])
-        requests = (ask(address, self._secret, self._clears_digest) for address in addresses)
+        requests = (self._ask(address, known, digest) for address in addresses)
         outcomes = self._without_self(dict(zip(addresses, await asyncio.gather(*requests), strict=True)))
-        # Adopt a peer's clears before its cards. Otherwise, the gateway could read the peer's cleared blocks.
-        await self._merge_clears(gateway, outcomes.values())
         status = await gateway.client.get_status()
+        selection = select_clears(
+            known,
+            {address: outcome for address, outcome in outcomes.items() if isinstance(outcome, Answer)},
+            in_use=[namespace.name for namespace in status.namespace_states],
+            now=time.time(),
+        )
+        # Adopt a peer's clears before its cards. Otherwise, the gateway could read the peer's cleared blocks.
+        await self.merge_clears(gateway, selection.adopted)
         peers = update_peers(
             self.peers,
             outcomes,
             members=members,
             own_serials=[card.serial for card in self._cards],
-            usable_serials={card.serial for card in status.cards if card.active},
-            clears_digest=self._clears_digest,
+            connections=status.cards,
+            refused_clears=selection.refused,
         )
         _log_changes(self.peers, peers)
         self.peers = peers
         self._asked = set(addresses)
+
+    async def _ask(self, address: str, known: Mapping[str, Clear], digest: str) -> Answer | Failure:
+        """Ask one server. If it omits its clears because they equal `known`, fill them in."""
+        inquiry = Inquiry(
+            nonce=secrets.token_hex(16),
+            address=address,
+            instance=self._instance,
+            host=socket.gethostname(),
+            clears_digest=digest,
+        )
+        outcome = await ask(inquiry, self._secret)
+        if isinstance(outcome, Answer) and outcome.clears_digest == digest:
+            return outcome.model_copy(update={"clears": {}, "relayed_clears": known})
+        return outcome
 
     def _without_self(self, outcomes: Mapping[str, Answer | Failure]) -> dict[str, Answer | Failure]:
         # With --card-address, this server does not answer at its other addresses.
@@ -154,42 +165,35 @@ class Discovery:
 
         return {address: outcome for address, outcome in outcomes.items() if not is_self(address, outcome)}
 
-    async def _merge_clears(self, gateway: Gateway, outcomes: Iterable[Answer | Failure]) -> None:
-        latest: dict[str, Clear] = {}
-        for outcome in outcomes:
-            if isinstance(outcome, Answer):
-                for name, clear in outcome.clears.items():
-                    latest[name] = max(clear, latest.get(name, clear))
-        self._clears = await gateway.client.merge_clears(latest)
-        self._clears_digest = hashlib.sha256(json.dumps(self._clears, sort_keys=True).encode()).hexdigest()
-
     async def _update_gateway(self, gateway: Gateway) -> None:
-        cards = sorted((card for peer in self.peers for card in peer.cards), key=lambda card: card.serial)
-        devices = [
-            device for card in cards for device in storage_devices(card.serial, card.nqn, sorted(card.paths))
-        ]
         try:
-            await gateway.set_peer_devices(devices)
+            await gateway.set_peer_devices(peer_devices(self.peers))
         except OSError as error:  # The next round tries again.
             log.warning("The gateway's list of cards cannot be updated", error=error_text(error))
 
-    def _describe(self, inquiry: Inquiry) -> Answer | None:
-        if self._clears is None:
+    def _describe(self, inquiry: Inquiry, caller: str) -> Answer | None:
+        if self.clears is None:
             return None
+        instances = (peer.answer.instance for peer in self.peers if peer.answer)
+        now = time.monotonic()
+        self.unlisted.record(caller, inquiry, {self._instance, *instances, *self.names.members}, now)
         cards = (
             PeerCard(
                 serial=card.serial, nqn=card.spec.nqn, paths=frozenset(card.addresses_at(inquiry.address))
             )
             for card in self._cards
         )
+        has_same_clears = inquiry.clears_digest == self._clears_digest
         return Answer(
             release=package_version(),
             instance=self._instance,
             host=socket.gethostname(),
             addresses=self._addresses,
             cards=tuple(cards),
+            lists_caller=caller not in self.unlisted.hosts(now),
             clears_digest=self._clears_digest,
-            clears={} if inquiry.clears_digest == self._clears_digest else self._clears,
+            clears={} if has_same_clears else own_clears(self.clears),
+            relayed_clears={} if has_same_clears else relayed_clears(self.clears),
         )
 
 

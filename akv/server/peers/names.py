@@ -11,6 +11,7 @@ from pathlib import Path
 
 from pydantic import TypeAdapter
 
+from akv.server.peers.messages import MAX_ADDRESSES
 from controlplane.base.config.fields import Address
 from controlplane.base.files import write_atomically
 from controlplane.base.resolver import ResolveError, resolve
@@ -18,8 +19,6 @@ from controlplane.base.tasks import until_first
 from controlplane.gateway.card_names import RESOLVE_SECONDS
 
 POLL_SECONDS = 3.0
-# Each address costs one connection per round of requests.
-MAX_ADDRESSES = 512
 
 
 class PeerNames:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import secrets
 from collections.abc import Callable
 from http import HTTPStatus
 
@@ -22,8 +21,8 @@ PEER_PORT = 4419
 PATH = "/cards"
 SIGNATURE_HEADER = "akv-signature"
 REQUEST_SECONDS = 5.0
-# The limit leaves room for several times the 4,096 clears that a gateway accepts from its clients.
-MAX_ANSWER_BYTES = 8 << 20
+# The limit leaves room for `MAX_CLEARS` clears, even if JSON must escape every character of their names.
+MAX_ANSWER_BYTES = 12 << 20
 _INQUIRY_CONTEXT = "inquiry"
 
 _WRONG_SECRET = Failure(
@@ -47,18 +46,24 @@ _REFUSALS: dict[int, Failure] = {
 }
 
 
-def inquiry_handler(secret: PeerSecret, describe: Callable[[Inquiry], Answer | None]) -> Handler:
-    """Return the HTTP handler of `PEER_PORT`. `describe` returns None while the server is starting."""
+def inquiry_handler(secret: PeerSecret, describe: Callable[[Inquiry, str], Answer | None]) -> Handler:
+    """Return the HTTP handler of `PEER_PORT`.
+
+    `describe` gets the request and the caller's IP address, and returns None while the server is starting.
+    """
 
     async def handle(request: Request) -> Response:
         signature = request.headers.get(SIGNATURE_HEADER, "")
         if not secret.verify(_INQUIRY_CONTEXT, request.body, signature):
             return Response.error(HTTPStatus.FORBIDDEN)
-        inquiry = Inquiry.model_validate_json(request.body)
+        try:
+            inquiry = Inquiry.model_validate_json(request.body)
+        except ValidationError:
+            return Response.error(HTTPStatus.BAD_REQUEST)
         # Otherwise, a host without the secret could relay the exchange, and so attract the cards' traffic.
         if inquiry.address != canonical_address(request.destination):
             return Response.error(HTTPStatus.MISDIRECTED_REQUEST)
-        answer = describe(inquiry)
+        answer = describe(inquiry, canonical_address(request.peer))
         if answer is None:
             return Response.error(HTTPStatus.SERVICE_UNAVAILABLE)
         body = answer.model_dump_json().encode()
@@ -68,9 +73,8 @@ def inquiry_handler(secret: PeerSecret, describe: Callable[[Inquiry], Answer | N
     return route({("POST", PATH): handle})
 
 
-async def ask(address: str, secret: PeerSecret, clears_digest: str) -> Answer | Failure:
-    """Ask the server at an IP address for its cards. Returns within `REQUEST_SECONDS`."""
-    inquiry = Inquiry(nonce=secrets.token_hex(16), address=address, clears_digest=clears_digest)
+async def ask(inquiry: Inquiry, secret: PeerSecret) -> Answer | Failure:
+    """Ask the server at `inquiry.address` for its cards. Returns within `REQUEST_SECONDS`."""
     try:
         return await _exchange(inquiry, secret)
     except TimeoutError:
@@ -79,7 +83,7 @@ async def ask(address: str, secret: PeerSecret, clears_digest: str) -> Answer | 
         return _unreachable(os.strerror(error.errno) if error.errno else "the connection failed")
     except aiohttp.ClientConnectionError:
         return _unreachable("the connection was closed")
-    except (aiohttp.ClientError, ValidationError):
+    except aiohttp.ClientError:
         return _NOT_A_PEER
 
 
@@ -87,7 +91,8 @@ def _unreachable(cause: str) -> Failure:
     return Failure(
         "peer-down",
         f"port {PEER_PORT} is closed or unreachable ({cause})",
-        f"check that `akv serve --peers` runs there, and that TCP port {PEER_PORT} is open",
+        f"check that `akv serve --peers` runs there, and that TCP port {PEER_PORT} is open; a server with "
+        "--card-address listens only at those addresses and on the network of its own --peers",
     )
 
 
@@ -113,7 +118,23 @@ async def _exchange(inquiry: Inquiry, secret: PeerSecret) -> Answer | Failure:
     # The request's signature is the context, which ties the answer to this request's nonce and address.
     if not secret.verify(signature, bytes(body), response.headers.get(SIGNATURE_HEADER, "")):
         return _NOT_A_PEER
-    release = Versioned.model_validate_json(body).release
-    if refusal := refusal_between(("this server", package_version()), ("the peer", release)):
-        return Failure("peer-incompatible", refusal, "see docs/operate/upgrade.md")
-    return Answer.model_validate_json(body)
+    return read_answer(bytes(body))
+
+
+def read_answer(body: bytes) -> Answer | Failure:
+    """Parse an answer whose signature is valid."""
+    try:
+        release = Versioned.model_validate_json(body).release
+        if refusal := refusal_between(("this server", package_version()), ("the peer", release)):
+            return Failure("peer-incompatible", refusal, "see docs/operate/upgrade.md")
+        return Answer.model_validate_json(body)
+    except ValidationError as error:
+        first = error.errors(include_input=False)[0]
+        # Print only the first part of the location, because the peer chooses the dictionaries' keys.
+        field = first["loc"][0] if first["loc"] else "answer"
+        cause = first["msg"].removeprefix("Value error, ")
+        return Failure(
+            "peer-invalid",
+            f"the peer's answer is ignored, because it is invalid ({field}: {cause!a:.200})",
+            "stop that server, and install the same release as on the others",
+        )

@@ -55,6 +55,10 @@ class PeerSecret:
         """Return the DH-HMAC-CHAP key of all peers' cards."""
         return format_card_key(self._mac(b"card key", b""))
 
+    def identifier(self) -> str:
+        """Return a value that shows whether the secret has changed."""
+        return self._mac(b"identifier", b"").hex()
+
     def sign(self, context: str, message: bytes) -> str:
         """Return a hexadecimal HMAC-SHA-256 of `message` that is valid only in `context`."""
         return self._mac(f"signature {context}".encode(), message).hex()

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Collection, Iterator, Mapping, Sequence, Set
+from dataclasses import dataclass, field, replace
 
+from akv.server.gateway import storage_devices
+from akv.server.peers.lookups import LookupHistory
 from akv.server.peers.messages import Answer, Failure, PeerCard
+from akv.v1.dataplane_pb2 import CardStatus
 from controlplane.base.nvme import MAX_CARD_LIMIT
 
 # A peer's cards are forgotten at this many strikes, which takes one to three minutes.
@@ -20,7 +23,8 @@ class Peer:
         answer: The latest answer. None if the peer has never answered, or if its cards were forgotten.
         failure: The reason why the latest request failed, or None.
         strikes: The consecutive failed requests during which the gateway could use none of `cards`.
-        rounds_behind: The consecutive answers in which the peer had not adopted this server's clears.
+        excess_clears: The number of clears in `answer` that were refused, and for which the peer is to blame.
+        lookups: The recent lookups of each of the peer's cards, by serial.
         cards: The cards of `answer` that are in the gateway's list.
         duplicates: The serials in `answer` that this server or another peer has too.
         without_slot: The serials in `answer` for which the gateway's list has no room.
@@ -30,7 +34,8 @@ class Peer:
     answer: Answer | None = None
     failure: Failure | None = None
     strikes: int = 0
-    rounds_behind: int = 0
+    excess_clears: int = 0
+    lookups: Mapping[str, LookupHistory] = field(default_factory=dict)
     cards: tuple[PeerCard, ...] = ()
     duplicates: tuple[str, ...] = ()
     without_slot: tuple[str, ...] = ()
@@ -47,8 +52,8 @@ def update_peers(
     *,
     members: Collection[str],
     own_serials: Collection[str],
-    usable_serials: Collection[str],
-    clears_digest: str,
+    connections: Collection[CardStatus],
+    refused_clears: Mapping[str, Set[str]],
 ) -> list[Peer]:
     """Apply one round of requests.
 
@@ -57,8 +62,8 @@ def update_peers(
         outcomes: The outcome of the request to each address, except this server's own addresses.
         members: The addresses to which the peers' names last resolved.
         own_serials: This server's cards, which always have a slot.
-        usable_serials: The cards that the gateway can use now.
-        clears_digest: The hash of this server's clears, which include those in `outcomes`.
+        connections: The gateway's connections to its cards.
+        refused_clears: The namespaces whose clears this server has refused, by address.
 
     Returns:
         The peers to remember. A server that answers at several addresses appears once.
@@ -66,7 +71,7 @@ def update_peers(
     known = {peer.address: peer for peer in peers}
     addresses = [address for address in dict.fromkeys([*known, *outcomes]) if address in outcomes]
     updated = [
-        _record(known.get(address, Peer(address)), outcomes[address], usable_serials, clears_digest)
+        _record(known.get(address, Peer(address)), outcomes[address], connections, refused_clears)
         for address in addresses
     ]
     # Dead peers come last, so that their serials and slots are available at once. Of one server's addresses,
@@ -76,18 +81,38 @@ def update_peers(
     return [peer for peer in assigned if peer.address in members or peer.cards]
 
 
+def peer_devices(peers: Sequence[Peer]) -> list[dict[str, object]]:
+    """Return the peers' entries for the gateway setting `storage_devices`, in a stable order."""
+    cards = sorted((card for peer in peers for card in peer.cards), key=lambda card: card.serial)
+    return [device for card in cards for device in storage_devices(card.serial, card.nqn, sorted(card.paths))]
+
+
 def _record(
-    peer: Peer, outcome: Answer | Failure, usable_serials: Collection[str], clears_digest: str
+    peer: Peer,
+    outcome: Answer | Failure,
+    connections: Collection[CardStatus],
+    refused_clears: Mapping[str, Set[str]],
 ) -> Peer:
+    serials = {card.serial for card in peer.cards}
+    cards = [card for card in connections if card.serial in serials]
+    lookups = {card.serial: peer.lookups.get(card.serial, LookupHistory()).after(card) for card in cards}
+    peer = replace(peer, lookups=lookups)
     if isinstance(outcome, Answer):
-        is_unchanged = peer.answer is not None and peer.answer.clears_digest == outcome.clears_digest
-        is_behind = is_unchanged and outcome.clears_digest != clears_digest
-        rounds_behind = peer.rounds_behind + 1 if is_behind else 0
-        return replace(peer, answer=outcome, failure=None, strikes=0, rounds_behind=rounds_behind)
-    has_usable_card = any(card.serial in usable_serials for card in peer.cards)
-    strikes = 0 if has_usable_card else peer.strikes + 1
+        excess = _count_excess(peer.answer, outcome, refused_clears.get(peer.address, frozenset()))
+        return replace(peer, answer=outcome, failure=None, strikes=0, excess_clears=excess)
+    strikes = 0 if any(card.active for card in cards) else peer.strikes + 1
     answer = peer.answer if strikes < MAX_STRIKES else None
     return replace(peer, answer=answer, failure=outcome, strikes=strikes)
+
+
+def _count_excess(previous: Answer | None, answer: Answer, refused: Set[str]) -> int:
+    """Count the refused clears that are the peer's own, or that the peer has only now begun to relay.
+
+    An honest peer keeps relaying the invented clears that it adopted from another peer, long after that other
+    peer has gone.
+    """
+    relayed_before = (previous or answer).relayed_clears
+    return sum(name in answer.clears or name not in relayed_before for name in refused)
 
 
 def _one_address_per_server(peers: Sequence[Peer]) -> Iterator[Peer]:

@@ -240,6 +240,7 @@ void bind_namespaces(nb::module_& module) {
       .def("pending_clears", &NamespaceTable::pending_clears)
       .def("add_pending_clears", &NamespaceTable::add_pending_clears, "nonces"_a)
       .def("replace_pending_clears", &NamespaceTable::replace_pending_clears, "expected"_a, "nonces"_a)
+      .def("set_adopted_clears", &NamespaceTable::set_adopted_clears, "count"_a)
       .def("set_saved", &NamespaceTable::set_saved, "number"_a)
       .def("set_shared", &NamespaceTable::set_shared, "default_generation"_a, "generations"_a, "included"_a)
       .def("status", &NamespaceTable::status)

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import shutil
+import subprocess
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from tests.hosts import namespace_skip_reason
+from tests.support.addresses import LoopbackNet
+from tests.support.akv_command import START_TIMEOUT
 from tests.support.guide import follow_guide, open_terminal
 from tests.support.peers import NAMESPACE, Chat, PeerServer, new_secret, peer_group
 from tests.support.procs import wait_until
@@ -95,12 +98,12 @@ def test_turning_sharing_on_and_off_keeps_blocks_and_clears(short_path: Path) ->
         first, second = group.servers
         first.start(CAPACITY)
         kept = first.store()
-        cleared = first.store("cleared")
-        assert first.akv("namespace", "clear", "cleared")[0] == 0
         first.stop()
 
         group.start(CAPACITY)
         second.wait_restored(kept)
+        cleared = second.store("cleared")
+        assert first.akv("namespace", "clear", "cleared")[0] == 0
         assert first.restore(cleared, "cleared") == second.restore(cleared, "cleared") == 0
         shared = second.store("cleared")
         first.wait_restored(shared, "cleared")
@@ -110,6 +113,7 @@ def test_turning_sharing_on_and_off_keeps_blocks_and_clears(short_path: Path) ->
         assert first.akv("namespace", "clear", "unconfirmed")[0] != 0
         second.start()
         assert second.restore(shared, "cleared") == shared.blocks
+        assert second.restore(cleared, "cleared") == 0
 
 
 @pytest.mark.gate
@@ -147,6 +151,33 @@ def test_status_names_each_mistake(short_path: Path) -> None:
         second.start(*group.options)
         first.wait_peers({second: "duplicate-serial"})
         first.wait_restored(first.store())
+
+
+def test_both_servers_report_a_list_that_omits_a_peer(short_path: Path) -> None:
+    with peer_group(short_path, 2) as group:
+        first, omitted = group.servers
+        first.start("--peers", first.host.name, *group.options[2:], CAPACITY)
+        omitted.start(*group.options, CAPACITY)
+        assert first.wait_alarm("peer-unlisted")["subject"] == omitted.host.address
+        omitted.wait_peers({first: "peer-unlisted"})
+        first.stop()
+        first.start(*group.options)
+        group.wait_connected()
+        assert first.status()["health"] == "healthy"
+
+
+def test_cards_may_listen_on_another_network_than_the_names(short_path: Path) -> None:
+    fast = LoopbackNet.pick()
+    with peer_group(short_path, 2) as group:
+        first, second = group.servers
+        for number, server in enumerate(group.servers, start=1):
+            address = ["ip", "address", "add", f"{fast.host(number)}/24", "dev", "eth0", "scope", "global"]
+            subprocess.run(server.host.command(address), check=True, timeout=START_TIMEOUT)
+            server.start(*group.options, CAPACITY, "--card-address", fast.host(number))
+        group.wait_connected()
+        second.wait_restored(first.store())
+        first.wait_restored(second.store())
+        assert [server.status()["health"] for server in group.servers] == ["healthy", "healthy"]
 
 
 def test_each_value_crosses_the_network_once_per_server(short_path: Path) -> None:

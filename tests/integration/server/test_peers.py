@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import secrets
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
@@ -11,7 +12,7 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from akv.server.peers.messages import Answer, Failure
+from akv.server.peers.messages import Answer, Failure, Inquiry
 from akv.server.peers.names import PeerNames
 from akv.server.peers.protocol import (
     MAX_ANSWER_BYTES,
@@ -34,12 +35,16 @@ from tests.support.waiting import eventually
 
 SECRET = PeerSecret(b"s" * 32)
 ANSWER = Answer(release=package_version(), instance="1", host="gpu2", cards=(), clears_digest="")
-HONEST = inquiry_handler(SECRET, lambda _: ANSWER)
+HONEST = inquiry_handler(SECRET, lambda *_: ANSWER)
+
+
+def inquiry(address: str) -> Inquiry:
+    return Inquiry(nonce=secrets.token_hex(), address=address, instance="2", host="gpu1", clears_digest="")
 
 
 async def ask_handler(address: str, handler: Handler) -> Answer | Failure:
     async with serve_http(HostPort(address, PEER_PORT), handler):
-        return await ask(address, SECRET, "")
+        return await ask(inquiry(address), SECRET)
 
 
 def alarm(outcome: Answer | Failure) -> str | None:
@@ -58,12 +63,12 @@ def alarm(outcome: Answer | Failure) -> str | None:
 async def test_outcomes(
     loopback_net: LoopbackNet, secret: PeerSecret, answer: Answer | None, expected: str | None
 ) -> None:
-    outcome = await ask_handler(loopback_net.host(1), inquiry_handler(secret, lambda _: answer))
+    outcome = await ask_handler(loopback_net.host(1), inquiry_handler(secret, lambda *_: answer))
     assert alarm(outcome) == expected
 
 
 async def test_a_closed_port_is_named(loopback_net: LoopbackNet) -> None:
-    outcome = await ask(loopback_net.host(1), SECRET, "")
+    outcome = await ask(inquiry(loopback_net.host(1)), SECRET)
     assert isinstance(outcome, Failure)
     assert str(PEER_PORT) in outcome.text
 

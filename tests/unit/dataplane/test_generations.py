@@ -11,7 +11,8 @@ from akv.v1.plan_pb2 import GenerationTable
 from controlplane.base.namespaces import Clear
 from controlplane.model.generations import next_generation
 from dataplane._native import NamespaceTable
-from dataplane.generations import GENERATIONS_FILE, GenerationStore
+from dataplane.generations import GenerationStore
+from dataplane.saved_generations import GENERATIONS_FILE
 
 FIRST, SECOND, NONCE = "1" * 32, "2" * 32, "n" * 32
 
@@ -132,8 +133,9 @@ def new_peer(directory: Path) -> Gateway:
 
 
 async def exchange_clears(one: Gateway, other: Gateway) -> None:
-    await one.store.merge(await other.store.merge(await one.store.merge({})))
-    assert await one.store.merge({}) == await other.store.merge({})
+    for source, target in ((one, other), (other, one)):
+        await target.store.merge(dict((await source.store.merge({})).clears))
+    assert (await one.store.merge({})).clears == (await other.store.merge({})).clears
 
 
 async def test_peers_agree_on_the_latest_clear_and_keep_it_alone(tmp_path: Path) -> None:
@@ -151,25 +153,17 @@ async def test_a_peer_with_a_fast_clock_cannot_undo_a_clear_that_is_not_saved_ye
     gateway.table.add_pending_clears({"a": FIRST})
     offered = Clear(time.time() + 1e6, SECOND)
     for _ in range(2):
-        assert (await gateway.store.merge({"a": offered}))["a"] > offered
-        assert gateway.pending == {"a": FIRST}
+        table = await gateway.store.merge({"a": offered, "b": offered})
+        assert table.clears["a"] > offered
+        assert table.own == {"a"}
+        assert gateway.pending == {"a": FIRST, "b": SECOND}
 
 
-@pytest.mark.parametrize("default", ["", SECOND])
-async def test_a_former_cluster_member_shares_and_keeps_its_clears(tmp_path: Path, default: str) -> None:
-    member = new_peer(tmp_path / "member")
-    other = new_peer(tmp_path / "other")
-    await member.read(10, default, a=FIRST)
-    await exchange_clears(member, other)
-    assert member.table.generation("a") == other.table.generation("a") != ""
-    assert member.table.generation("b") == other.table.generation("b")
-    assert bool(other.table.generation("b")) == bool(default)
-
-
-async def test_peers_keep_sharing_after_one_has_lost_its_clears(tmp_path: Path) -> None:
+async def test_lost_clears_change_no_generation_of_a_peer(tmp_path: Path) -> None:
     await new_peer(tmp_path / "one").store.merge({"a": Clear(1.0, NONCE)})
     (tmp_path / "one" / GENERATIONS_FILE).write_text("damaged")
     damaged = Gateway(tmp_path / "one")
     other = new_peer(tmp_path / "other")
     await exchange_clears(damaged, other)
-    assert damaged.table.generation("a") == other.table.generation("a") != ""
+    assert (await damaged.store.merge({})).lost
+    assert damaged.table.generation("a") != other.table.generation("a") == ""

@@ -100,7 +100,7 @@ PEER = Peer(
         (PEER, "", []),
         (PEER, "connect-failed", ["card-unreachable"]),
         (replace(PEER, failure=Failure("wrong-secret", "", "")), "auth-failed", ["wrong-secret"]),
-        (replace(PEER, rounds_behind=100), "", ["peer-behind"]),
+        (replace(PEER, excess_clears=100), "", ["clears-refused"]),
         (replace(PEER, duplicates=("A",)), "", ["duplicate-serial"]),
         (replace(PEER, without_slot=("Q",)), "", ["card-without-slot"]),
     ],

@@ -6,9 +6,13 @@ from collections.abc import Collection, Sequence
 
 import pytest
 
-from akv.server.peers.messages import Answer, Failure, PeerCard
+from akv.server.peers.callers import UNLISTED_SECONDS, UnlistedCallers
+from akv.server.peers.lookups import LookupHistory
+from akv.server.peers.messages import MAX_ADDRESSES, Answer, Failure, Inquiry, PeerCard
 from akv.server.peers.table import MAX_STRIKES, Peer, update_peers
+from akv.v1.dataplane_pb2 import CardStatus
 from controlplane.base.nvme import MAX_CARD_LIMIT, CardPath
+from controlplane.cluster.api.traffic_history import LATENCY_BOUNDS
 
 DOWN = Failure("peer-down", "", "")
 PATHS = frozenset([CardPath("tcp", "192.0.2.1", "4420")])
@@ -26,12 +30,18 @@ def update(
     usable: Collection[str] = (),
     unlisted: str = "",
     rounds: int = 1,
+    refused: frozenset[str] = frozenset(),
     **outcomes: Answer | Failure,
 ) -> Sequence[Peer]:
     members = outcomes.keys() - {unlisted}
     for _ in range(rounds):
         peers = update_peers(
-            peers, outcomes, members=members, own_serials=["OWN"], usable_serials=usable, clears_digest=""
+            peers,
+            outcomes,
+            members=members,
+            own_serials=["OWN"],
+            connections=[CardStatus(serial=serial, active=True) for serial in usable],
+            refused_clears=dict.fromkeys(outcomes, refused),
         )
     return peers
 
@@ -93,7 +103,47 @@ def test_an_address_at_which_a_live_server_does_not_listen_is_no_peer() -> None:
     assert serials(update(a=dual_stack, b=DOWN, c=DOWN)) == {"a": ["A"], "c": []}
 
 
-def test_a_peer_is_behind_until_its_clears_change() -> None:
-    peers = update(a=answer("1").model_copy(update={"clears_digest": "old"}), rounds=4)
-    assert peers[0].rounds_behind == 3
-    assert update(peers, a=answer("1"), rounds=2)[0].rounds_behind == 0
+def test_a_peer_is_blamed_for_its_own_and_for_newly_relayed_clears_that_are_refused() -> None:
+    def offering(field: str, name: str) -> Answer:
+        return answer("1").model_copy(update={field: {name: None}})
+
+    refused = frozenset("x")
+    assert update(a=offering("clears", "x"), refused=refused)[0].excess_clears == 1
+    assert update(a=offering("relayed_clears", "x"), refused=refused, rounds=2)[0].excess_clears == 0
+    peers = update(a=offering("relayed_clears", "y"))
+    assert update(peers, a=offering("relayed_clears", "x"), refused=refused)[0].excess_clears == 1
+
+
+@pytest.mark.parametrize(
+    ("rounds", "is_slow"),
+    [
+        ([(0, 4)], False),
+        ([(10, 10)], False),
+        ([(1, 5)], True),
+        ([(1000, 0), *((1000, late) for late in range(1, 11))], True),
+        ([(0, 100)] * 11, False),
+        ([(1000, 0), (0, 10)], True),
+    ],
+)
+def test_a_card_is_slow_while_most_recent_lookups_are_late(
+    rounds: list[tuple[int, int]], is_slow: bool
+) -> None:
+    history = LookupHistory()
+    for prompt, late in rounds:
+        history = history.after(CardStatus(lookup_latency=[prompt, *[0] * (len(LATENCY_BOUNDS) - 1), late]))
+    assert history.is_slow == is_slow
+
+
+def test_a_caller_is_reported_while_it_keeps_asking_and_stays_unlisted() -> None:
+    inquiry = Inquiry(nonce="", address="192.0.2.1", instance="1", host="gpu2", clears_digest="")
+    callers = UnlistedCallers()
+    for step in range(3):
+        now = step * UNLISTED_SECONDS / 2
+        assert not callers.hosts(now)
+        for number in range(2 * MAX_ADDRESSES):
+            callers.record(str(number), inquiry, (), now)
+    assert len(callers.hosts(now)) == MAX_ADDRESSES
+    callers.record("0", inquiry, ["0"], now)
+    callers.record("2", inquiry, [inquiry.instance], now)
+    assert not callers.hosts(now).keys() & {"0", "2"}
+    assert not callers.hosts(now + UNLISTED_SECONDS)

@@ -110,7 +110,7 @@ std::vector<NamespaceStatus> NamespaceTable::status() const {
 
 std::optional<std::uint64_t> NamespaceTable::clear(const std::string& name) {
   const std::lock_guard lock(mutex_);
-  if (nonces_.size() >= kMaxPendingClears && !nonces_.contains(name)) return std::nullopt;
+  if (nonces_.size() >= kMaxPendingClears + adopted_clears_ && !nonces_.contains(name)) return std::nullopt;
   nonces_[name] = kv::random_nonce();
   if (const auto entry = namespaces_.find(name); entry != namespaces_.end())
     ++entry->second->generation_changes_;

@@ -75,6 +75,7 @@ struct NamespaceStatus {
 // saves this state. Thread-safe.
 class NamespaceTable {
  public:
+  // Limits the pending clears that were made on this gateway.
   static constexpr std::size_t kMaxPendingClears = 4096;
 
   NamespaceTable();  // throws std::system_error
@@ -99,6 +100,8 @@ class NamespaceTable {
   void add_pending_clears(const ByNamespace& nonces);
   // Like add_pending_clears(), but also replaces a pending clear whose nonce is the one in `expected`.
   void replace_pending_clears(const ByNamespace& expected, const ByNamespace& nonces);
+  // Exempts `count` pending clears from kMaxPendingClears, so that peers cannot use up the clients' limit.
+  void set_adopted_clears(std::size_t count) noexcept { adopted_clears_ = count; }
   // Records that all clears up to sequence number `number` are saved, and will survive a crash.
   void set_saved(std::uint64_t number) noexcept { saved_ = number; }
   [[nodiscard]] std::uint64_t saved() const noexcept { return saved_; }
@@ -122,6 +125,7 @@ class NamespaceTable {
   ByNamespace nonces_;
   std::uint64_t clears_{0};
   std::atomic<std::uint64_t> saved_{0};
+  std::atomic<std::size_t> adopted_clears_{0};
   UniqueFd cleared_;
 };
 

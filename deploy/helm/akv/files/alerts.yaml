@@ -37,7 +37,7 @@ groups:
           runbook: docs/troubleshoot/alerts.md#akvservercritical
 
       - alert: AkvPeerUnusable
-        expr: akv_alarm{name=~"peer-.*|wrong-secret|duplicate-serial|card-without-slot"} == 1
+        expr: akv_alarm{name=~"peer-.*|clears-.*|wrong-secret|duplicate-serial|card-without-slot"} == 1
         for: 10m
         labels: {severity: warning}
         annotations:

@@ -1,0 +1,134 @@
+"""The file in which a gateway saves its namespaces' generations and clears (docs/design/clears.md)."""
+
+from __future__ import annotations
+
+import secrets
+from hashlib import blake2b
+from pathlib import Path
+
+from pydantic import BaseModel
+
+from controlplane.base.files import write_atomically
+from controlplane.base.namespaces import Clear
+
+GENERATIONS_FILE = "namespace_generations"
+# This marker exists while GENERATIONS_FILE contains clears that no cluster has recorded. If GENERATIONS_FILE
+# is damaged, the marker shows whether clears were lost. The marker is empty, so it cannot be corrupted
+# itself.
+LOCAL_CLEARS_FILE = "has_local_clears"
+
+
+class LostClears(BaseModel, frozen=True):
+    """Represents the pending clears that were lost when GENERATIONS_FILE was damaged.
+
+    The namespaces of these clears are unknown, so every namespace is treated as cleared.
+
+    Attributes:
+        nonce: Hashed with each affected generation to derive a generation that is private to this gateway.
+        affected: The generations in the first `GenerationTable` that arrived after the loss. Until a table
+            arrives, the value is None and every generation is affected.
+    """
+
+    nonce: str
+    affected: frozenset[str] | None = None
+
+
+class PeerGroup(BaseModel, frozen=True):
+    """The peers with which the server last shared its clears. Only `akv serve` changes this record.
+
+    Attributes:
+        secret_id: Identifies the peers' secret without revealing it.
+        names: The value of `--peers`.
+        left_with: The clears with which the server stopped sharing, or None while the server shares.
+    """
+
+    secret_id: str
+    names: frozenset[str]
+    left_with: dict[str, Clear] | None = None
+
+
+class SavedGenerations(BaseModel, frozen=True):
+    """The content of GENERATIONS_FILE: a `GenerationTable`, its cluster's UUID, and the pending clears.
+
+    Attributes:
+        clears: The pending clear of each namespace, in the order of the namespaces' first clears.
+        own: The namespaces in `clears` that were cleared on this gateway, and not only on peers.
+        card_epoch: The `--epoch` of the server's cards, which changes when the server gives up clears.
+    """
+
+    cluster_uuid: str = ""
+    revision: int = 0
+    default_generation: str = ""
+    namespaces: dict[str, str] = {}
+    clears: dict[str, Clear]
+    own: frozenset[str] = frozenset()
+    lost: LostClears | None = None
+    group: PeerGroup | None = None
+    card_epoch: int = 0
+
+    @property
+    def nonces(self) -> dict[str, str]:
+        return {name: clear.nonce for name, clear in self.clears.items()}
+
+    @property
+    def has_local_clears(self) -> bool:
+        return bool(self.clears) or self.lost is not None or self.card_epoch != 0
+
+    def safe_generation(self, shared: str) -> str:
+        """Return the cluster's generation `shared`, unless a lost clear may have invalidated it.
+
+        In that case, return a substitute that only this gateway uses. See `LostClears`.
+        """
+        if self.lost is not None and (self.lost.affected is None or shared in self.lost.affected):
+            return blake2b((self.lost.nonce + shared).encode(), digest_size=16).hexdigest()
+        return shared
+
+    def shared_generation(self, name: str) -> str:
+        return self.namespaces.get(name, self.default_generation)
+
+
+class GenerationsFile:
+    """GENERATIONS_FILE and its marker in `state_dir`."""
+
+    def __init__(self, state_dir: Path) -> None:
+        self.path = state_dir / GENERATIONS_FILE
+        self.marker = state_dir / LOCAL_CLEARS_FILE
+
+    def read(self) -> tuple[SavedGenerations, bool]:
+        """Return the saved state and False, or a safe substitute and True if the file is damaged."""
+        marked = self.marker.exists()
+        if not marked and not self.path.exists():
+            return SavedGenerations(clears={}), False
+        try:
+            return _decode(self.path.read_bytes()), False
+        except (OSError, ValueError):
+            lost = LostClears(nonce=secrets.token_hex(16)) if marked else None
+            return SavedGenerations(clears={}, lost=lost), True
+
+    def write(self, state: SavedGenerations) -> None:
+        """Save `state` durably. Raises OSError if a file cannot be written."""
+        write_atomically(self.path, _encode(state), 0o600)
+        if state.has_local_clears:
+            write_atomically(self.marker, "", 0o600)
+        else:
+            self.marker.unlink(missing_ok=True)
+
+
+def _checksum(document: bytes) -> bytes:
+    return blake2b(document, digest_size=16).hexdigest().encode()
+
+
+def _encode(state: SavedGenerations) -> bytes:
+    """Serialize `state` as a line of JSON, followed by a line with its checksum.
+
+    Without the checksum, a flipped bit in a namespace name would silently undo a clear.
+    """
+    document = state.model_dump_json().encode()
+    return b"%s\n%s\n" % (document, _checksum(document))
+
+
+def _decode(content: bytes) -> SavedGenerations:
+    document, checksum = content.splitlines()
+    if checksum != _checksum(document):
+        raise ValueError("wrong checksum")
+    return SavedGenerations.model_validate_json(document)

@@ -1,0 +1,139 @@
+"""Fuzzes correctly signed answers, from the parser to the gateway's settings and the dataplane's clears."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import tempfile
+from pathlib import Path
+from typing import Any
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from akv.server.gateway import Gateway, storage_devices
+from akv.server.health.peers import sharing_alarms
+from akv.server.health.snapshot import SharingState
+from akv.server.peers.clears import own_clears, relayed_clears, select_clears
+from akv.server.peers.messages import Answer, Failure
+from akv.server.peers.protocol import read_answer
+from akv.server.peers.table import peer_devices, update_peers
+from akv.v1 import cluster_pb2
+from controlplane.base.config.gateway import load_gateway_config
+from controlplane.base.nvme import CardPath
+from dataplane._native import NamespaceTable
+from dataplane.generations import GenerationStore
+from tests.support.broken_peer import answer_fields
+
+OWN = storage_devices("OWN", "nqn.own", [CardPath("tcp", "127.0.0.1", "4420")])
+PATH = {"transport": "tcp", "traddr": "192.0.2.2", "trsvcid": "4420"}
+CARD = {"serial": "A", "nqn": "nqn.a", "paths": [PATH]}
+NONCE = "0" * 32
+
+_ascii = st.text(st.characters(min_codepoint=33, max_codepoint=126), min_size=1, max_size=20)
+_paths = st.fixed_dictionaries(
+    {
+        "transport": st.sampled_from(["tcp", "rdma"]),
+        "traddr": st.sampled_from(["127.0.0.1", "192.0.2.2", "::ffff:192.0.2.2", "[::1]", "::1", "1::"]),
+        "trsvcid": st.sampled_from(["4420", "65535"]),
+    },
+    optional={"insecure_skip_verify": st.just(False)},
+)
+_cards = st.fixed_dictionaries(
+    {
+        "serial": st.sampled_from(["OWN", "A", "null", "0660", "1_0", "1e3", "<<", "=", "~"]) | _ascii,
+        "nqn": _ascii.map("nqn.{}".format),
+        "paths": st.lists(_paths, min_size=1, max_size=3),
+    }
+)
+_clears = st.dictionaries(
+    st.text(st.characters(min_codepoint=1, codec="utf-8"), min_size=1, max_size=8),
+    st.tuples(st.floats(allow_nan=False, allow_infinity=False), st.just(NONCE)).map(list),
+    max_size=3,
+)
+_valid = st.builds(
+    answer_fields, host=st.text(), cards=st.lists(_cards, max_size=4), clears=_clears, relayed_clears=_clears
+)
+_odd = st.sampled_from([True, "", "\0", "\ud800", "0.0.0.0", "::1%\n", "host", "04420", 10**400, "x" * 300])
+_values = st.recursive(
+    _odd | st.none() | st.integers() | st.floats() | st.text(),
+    lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.text() | st.just("\0"), inner, max_size=3),
+    max_leaves=4,
+)
+
+
+def _containers(value: Any) -> list[tuple[Any, Any]]:
+    """Return each list or dictionary within `value`, once with each of its indexes or keys."""
+    if not isinstance(value, dict | list):
+        return []
+    keys = list(value) if isinstance(value, dict) else range(len(value))
+    return [place for key in keys for place in [(value, key), *_containers(value[key])]]
+
+
+@st.composite
+def _answers(draw: st.DrawFn) -> bytes:
+    """Draw a valid answer, and replace at most one of its values."""
+    fields = draw(_valid)
+    if draw(st.booleans()):
+        container, key = draw(st.sampled_from(_containers(fields)))
+        container[key] = draw(_values)
+    return json.dumps(fields).encode()
+
+
+async def _apply(directory: Path, outcomes: dict[str, Answer | Failure]) -> None:
+    answers = {address: outcome for address, outcome in outcomes.items() if isinstance(outcome, Answer)}
+    selection = select_clears({}, answers, in_use=(), now=1.8e9)
+    table = await GenerationStore(NamespaceTable(), directory).merge(selection.adopted)
+    assert await GenerationStore(NamespaceTable(), directory).merge({}) == table
+    relayed = Answer(**answer_fields(clears=own_clears(table), relayed_clears=relayed_clears(table)))
+    assert read_answer(relayed.model_dump_json().encode()) == relayed
+
+    peers = update_peers(
+        (), outcomes, members=outcomes, own_serials=["OWN"], connections=(), refused_clears=selection.refused
+    )
+    for alarm in sharing_alarms("host", SharingState(peers), ()):
+        assert alarm.text.isprintable()
+    for answer in answers.values():
+        assert cluster_pb2.ServerPeer(host=answer.host).host.isprintable()
+
+    file = directory / "gateway.yaml"
+    gateway = Gateway(file, {"storage_devices": OWN, "dynamic_devices": True})
+    before = gateway.config
+    await gateway.set_peer_devices(peer_devices(peers))
+    await gateway.close()
+    after = load_gateway_config(file)
+    assert after == gateway.config
+    assert after.model_copy(update={"storage_devices": before.storage_devices}) == before
+    devices = after.storage_devices or []
+    assert [device for device in devices if device.serial == "OWN"] == before.storage_devices
+    assert not any(device.insecure_skip_verify for device in devices)
+
+
+@settings(deadline=None)
+@given(st.lists(_answers(), min_size=1, max_size=2))
+def test_no_answer_stops_the_server_displaces_its_card_or_changes_its_settings(bodies: list[bytes]) -> None:
+    outcomes = {f"192.0.2.{number}": read_answer(body) for number, body in enumerate(bodies, start=1)}
+    with tempfile.TemporaryDirectory() as directory:
+        asyncio.run(_apply(Path(directory), outcomes))
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"cards": [CARD | {"paths": [PATH, PATH | {"insecure_skip_verify": True}]}]},
+        {"cards": [CARD | {"paths": [PATH | {"traddr": "name.example"}]}]},
+        {"cards": [CARD | {"paths": [PATH | {"traddr": "fe80::1%eth0"}]}]},
+        {"cards": [CARD | {"paths": [PATH | {"trsvcid": str(port)} for port in range(1, 17)]}] * 9},
+        {"clears": {"": [1.0, NONCE]}},
+        {"clears": {"a": [float("nan"), NONCE]}},
+        {"relayed_clears": {"a": [float("-inf"), NONCE]}},
+        {"clears": {"a": [1.0, NONCE * 2]}},
+        {"clears": {str(number): [1.0, NONCE] for number in range(20_000)}},
+        {"addresses": list(map(str, range(1000)))},
+    ],
+)
+def test_an_invalid_answer_is_ignored_with_an_alarm(changes: dict[str, Any]) -> None:
+    outcome = read_answer(json.dumps(answer_fields(**changes)).encode())
+    assert isinstance(outcome, Failure)
+    assert outcome.alarm == "peer-invalid"

@@ -1,0 +1,158 @@
+"""The clears that a server adopts from its peers, and those that it gives up when it joins them."""
+
+from __future__ import annotations
+
+import itertools
+import secrets
+from collections.abc import Mapping
+from pathlib import Path
+
+import pytest
+
+from akv.server.peers.clears import (
+    COMMON_CLEARS,
+    MAX_ADOPTED_CLEARS,
+    MAX_BACKLOG,
+    own_clears,
+    relayed_clears,
+    select_clears,
+)
+from akv.server.peers.discovery import PeerSettings
+from akv.server.peers.joining import prepare_clears
+from akv.server.peers.messages import MAX_CLEARS, Answer
+from akv.server.peers.protocol import MAX_ANSWER_BYTES
+from akv.server.peers.secret import PeerSecret
+from controlplane.base.namespaces import MAX_NAME_BYTES, Clear, ClearTable
+from dataplane.saved_generations import GenerationsFile
+from tests.support.broken_peer import answer_fields
+
+NOW = 1.8e9
+CLEAR = Clear(NOW, "0" * 32)
+LATER = Clear(NOW + 1, "1" * 32)
+
+
+def invented(count: int) -> dict[str, Clear]:
+    return {secrets.token_hex(8): CLEAR for _ in range(count)}
+
+
+def answer(own: Mapping[str, Clear] | None = None, relayed: Mapping[str, Clear] | None = None) -> Answer:
+    return Answer(**answer_fields(clears=own or {}, relayed_clears=relayed or {}))
+
+
+def adopted(known: Mapping[str, Clear], *in_use: str, **answers: Answer) -> dict[str, Clear]:
+    return select_clears(known, answers, in_use=in_use, now=NOW).adopted
+
+
+def test_only_the_latest_clear_is_adopted() -> None:
+    earlier = answer({"a": CLEAR, "b": CLEAR})
+    assert adopted({"a": LATER}, one=answer(relayed={"b": LATER}), other=earlier) == {"b": LATER}
+
+
+@pytest.mark.parametrize("count", [100, 1000, MAX_CLEARS])
+def test_a_flood_leaves_room_for_the_users_clears(count: int) -> None:
+    known = invented(COMMON_CLEARS - 10)
+    for _ in range(20):
+        known |= adopted(known, broken=answer(invented(count), invented(count)))
+    assert COMMON_CLEARS <= len(known) <= COMMON_CLEARS + (20 if count <= MAX_BACKLOG else 0)
+
+    old = next(iter(known))
+    honest = answer({"new": CLEAR}, {old: LATER, "in use": CLEAR, "idle": CLEAR})
+    selection = select_clears(known, {"honest": honest}, in_use=["in use"], now=NOW)
+    assert selection.adopted.keys() == {"new", old, "in use"}
+    assert selection.refused == {"honest": {"idle"}}
+
+
+def test_the_reserve_has_an_end() -> None:
+    assert not adopted(invented(MAX_ADOPTED_CLEARS), "new", peer=answer({"new": CLEAR}))
+
+
+def test_a_new_server_gets_the_real_clears_of_a_full_table_during_a_flood() -> None:
+    table = ClearTable(
+        {"old": CLEAR, **invented(COMMON_CLEARS), "own": CLEAR, "new": CLEAR}, frozenset(["own"])
+    )
+    honest = answer(own_clears(table), relayed_clears(table))
+    assert adopted({}, broken=answer(invented(MAX_CLEARS)), honest=honest).keys() >= {"old", "own", "new"}
+
+
+def test_a_clear_that_no_later_clear_could_replace_is_refused() -> None:
+    assert not adopted({"a": CLEAR}, peer=answer({"a": Clear(1e300, CLEAR.nonce)}))
+
+
+def test_the_largest_table_fits_into_an_answer() -> None:
+    suffixes = itertools.product("\x01\x02\x03\x04", repeat=7)
+    names = ("".join(suffix).rjust(MAX_NAME_BYTES, "\x01") for suffix in suffixes)
+    clears = dict.fromkeys(itertools.islice(names, MAX_CLEARS), Clear(-1.2345678901234567e-100, CLEAR.nonce))
+    assert len(answer(clears).model_dump_json()) < MAX_ANSWER_BYTES - (1 << 20)
+
+
+def peers(secret: str = "s", names: str = "ab") -> PeerSettings:
+    return PeerSettings(list(names), PeerSecret(secret.encode() * 32))
+
+
+def change(directory: Path, **fields: object) -> None:
+    """Change the saved state as the dataplane would."""
+    file = GenerationsFile(directory)
+    file.write(file.read()[0].model_copy(update=fields))
+
+
+def saved_clears(directory: Path) -> dict[str, Clear]:
+    return GenerationsFile(directory).read()[0].clears
+
+
+@pytest.mark.parametrize(
+    ("settings", "keeps_clears"),
+    [(peers(), True), (peers(names="cd"), True), (peers("t", "a"), True), (peers("t", "ac"), False)],
+)
+def test_a_server_keeps_its_clears_unless_it_moves_to_another_group(
+    tmp_path: Path, settings: PeerSettings, keeps_clears: bool
+) -> None:
+    assert prepare_clears(tmp_path, peers()) == (0, None)
+    change(tmp_path, clears={"a": CLEAR})
+    assert prepare_clears(tmp_path, None) == (0, None)
+    epoch, given_up = prepare_clears(tmp_path, settings)
+    assert (epoch == 0, given_up is None, bool(saved_clears(tmp_path))) == (keeps_clears,) * 3
+
+
+def test_a_returning_server_gives_up_only_the_clears_that_it_made_alone(tmp_path: Path) -> None:
+    prepare_clears(tmp_path, peers())
+    shared = {"kept": CLEAR, "repeated": CLEAR}
+    change(tmp_path, clears=shared)
+    prepare_clears(tmp_path, None)
+    change(tmp_path, clears=shared | {"repeated": LATER, "new": LATER})
+    prepare_clears(tmp_path, None)
+
+    epoch, given_up = prepare_clears(tmp_path, peers())
+    assert given_up is not None
+    assert given_up.namespaces == ["new", "repeated"]
+    assert saved_clears(tmp_path) == shared
+    assert prepare_clears(tmp_path, None) == prepare_clears(tmp_path, peers()) == (epoch, None)
+    assert epoch != 0
+
+
+@pytest.mark.parametrize(
+    ("fields", "is_emptied"),
+    [({}, False), ({"namespaces": {"a": "1"}}, True), ({"default_generation": "1"}, True)],
+)
+def test_a_former_cluster_member_gives_up_the_clusters_clears(
+    tmp_path: Path, fields: dict[str, object], is_emptied: bool
+) -> None:
+    change(tmp_path, cluster_uuid="one", **fields)
+    assert (prepare_clears(tmp_path, peers())[0] != 0) == is_emptied
+    saved, _ = GenerationsFile(tmp_path).read()
+    assert (saved.cluster_uuid, saved.shared_generation("a")) == ("", "")
+
+
+@pytest.mark.parametrize("content", [b"damaged", None])
+def test_each_loss_of_the_clears_empties_the_cards(tmp_path: Path, content: bytes | None) -> None:
+    change(tmp_path, clears={"a": CLEAR})
+    epochs = {0}
+    for _ in range(2):
+        file = GenerationsFile(tmp_path).path
+        file.unlink()
+        if content is not None:
+            file.write_bytes(content)
+        epoch, given_up = prepare_clears(tmp_path, peers())
+        assert given_up is not None
+        assert given_up.were_damaged
+        epochs.add(epoch)
+    assert len(epochs) == 3
