@@ -23,6 +23,7 @@ Sample = tuple[dict[str, str], float]
 _RENAMED = {
     "bytes_read": "read_bytes",
     "bytes_written": "written_bytes",
+    "bytes_copied": "copied_bytes",
     "busy": "busy_refusals",
     "busy_ns": "worker_busy_ns",
     "no_memory": "arenas_reduced",
@@ -50,7 +51,8 @@ STATS_HELP = {
     "stored": "Blocks stored.",
     "lost_puts": "Blocks that could not be stored.",
     "bytes_read": "Bytes returned to clients.",
-    "bytes_written": "Bytes stored for clients.",
+    "bytes_written": "Bytes stored for clients, without the gateway's copies.",
+    "bytes_copied": "Bytes that the gateway copied between cards, such as from a peer to an own card.",
     "exists_keys": "Blocks looked up.",
     "exists_present": "Blocks that a lookup found.",
     "prompt_blocks": "Blocks of prompts that were looked up.",

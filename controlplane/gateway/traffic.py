@@ -45,14 +45,18 @@ class Reading:
         self.busy_seconds = status.counters.get("busy_ns", 0) / 1e9
         self.workers = status.capacity.workers
         self.clients = {state.name: state.sessions for state in status.namespace_states}
-        self.namespaces = {
-            name: [*(entry.counters.get(key, 0) for key in _NAMESPACE_COUNTERS), *entry.lookup_latency]
-            for name, entry in status.namespaces.items()
-        }
+        self.namespaces = {name: _namespace_values(entry) for name, entry in status.namespaces.items()}
         self.cards = {
             card.serial: [*(card.metrics.get(key, 0) for key in _CARD_COUNTERS), *card.lookup_latency]
             for card in status.cards
         }
+
+
+def _namespace_values(namespace: dataplane_pb2.NamespaceStatus) -> list[int]:
+    counters = {key: namespace.counters.get(key, 0) for key in _NAMESPACE_COUNTERS}
+    # The gateway's copies fill and wear the cards as the clients' stores do.
+    counters["bytes_written"] += namespace.counters.get("bytes_copied", 0)
+    return [*counters.values(), *namespace.lookup_latency]
 
 
 class IdleDetector:

@@ -279,6 +279,9 @@ TEST_F(GatewayPlacement, PopularPrefixSpreadsToEveryCard) {
   }
   EXPECT_EQ(holders(dialog), 0b1111U);
   EXPECT_EQ(harness.counter(Counter::prefix_blocks_copied), 30U);
+  const CounterValues own = harness.shared.namespace_metrics.snapshot().begin()->second.counters;
+  EXPECT_EQ(own.at("bytes_copied"), 30 * own.at("bytes_written") / own.at("stored"));
+  EXPECT_EQ(harness.counter(Counter::bytes_copied), own.at("bytes_copied"));
 }
 
 class GatewayReadCopies : public GatewayPlacement {

@@ -62,6 +62,8 @@ struct Keyspace {
   std::shared_ptr<arena::Budget> heap{};    // the budget for ciphertext buffers and copies
   // Charges a copy from another server to the namespace's write rate limit; see Namespace::admit_copy().
   std::function<bool(std::uint32_t bytes)> admit_copy{};
+  // Adds a value that the gateway has copied to another card to the namespace's counters.
+  std::function<void(std::uint64_t bytes)> count_copy{};
 
   [[nodiscard]] bool encrypted() const noexcept { return cipher && cipher->encrypts(); }
 };

@@ -150,6 +150,10 @@ Task<> PrefixCopy::write_chunk() {
         continue;
       }
       counters.add(Counter::prefix_blocks_copied);
+      if (!copy.duplicate) {
+        counters.add(Counter::bytes_copied, copy.buffer.size());
+        job_.keyspace->count_copy(copy.buffer.size());
+      }
       if (contains(fanout_.cards().local(), job_.target)) remember_card(copy.tag, job_.target);
       if (!contains(fanout_.cards().draining(), job_.sources[copy.tag])) continue;
       counters.add(Counter::drained_blocks);

@@ -114,6 +114,8 @@ Task<std::size_t> ReadCopier::write(Fanout& fanout, Slot target, const std::vect
     context_.hints.remember(fanout.hash_of(entry.key), target);
     if (entry.duplicate) continue;
     context_.counters.add(Counter::prefix_blocks_copied);
+    context_.counters.add(Counter::bytes_copied, entry.buffer.size());
+    values[i].keyspace->count_copy(entry.buffer.size());
     // A concurrent DELETE may have reached the card before the copy did.
     if (values[i].copy->is_deleted()) fanout.batch_for(target, Op::remove).add(entry.key, 0);
   }

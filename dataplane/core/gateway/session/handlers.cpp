@@ -38,7 +38,8 @@ std::pair<UniqueFd, arena::Reservation> make_arena_file(std::uint64_t bytes, are
 
 std::shared_ptr<const Keyspace> make_keyspace(std::string_view name, kv::Secret secret, std::uint32_t num_dbs,
                                               bool authenticate, const std::shared_ptr<Namespace>& space,
-                                              std::shared_ptr<arena::Budget> heap) {
+                                              std::shared_ptr<arena::Budget> heap,
+                                              NamespaceCounters& counters) {
   const bool encrypt = space->policy().encrypt;
   // Encrypted values get different card keys, so that a gateway without encryption never reads them as
   // plaintext.
@@ -52,8 +53,9 @@ std::shared_ptr<const Keyspace> make_keyspace(std::string_view name, kv::Secret 
     const auto alive = weak.lock();
     return alive == nullptr || alive->admit_copy(bytes, monotonic_now());
   };
+  const auto count_copy = [&counters](std::uint64_t bytes) { counters.count_copy(bytes); };
   return std::make_shared<const Keyspace>(
-      Keyspace{std::move(keys), id, kv::namespace_id(name), cipher, std::move(heap), admit_copy});
+      Keyspace{std::move(keys), id, kv::namespace_id(name), cipher, std::move(heap), admit_copy, count_copy});
 }
 
 }  // namespace
@@ -467,7 +469,7 @@ const std::shared_ptr<const Keyspace>& Session::keyspace() {
   std::string generation = context_.shared.namespaces.generation(namespace_name_);
   if (!reusable || keyspace_generation_ != generation) {
     keyspace_ = make_keyspace(namespace_name_, kv::generation_secret(secret_, generation), num_dbs,
-                              has_secret(), namespace_, budgets_.inline_memory);
+                              has_secret(), namespace_, budgets_.inline_memory, *namespace_counters_);
     keyspace_dbs_ = num_dbs;
     keyspace_generation_ = std::move(generation);
   }

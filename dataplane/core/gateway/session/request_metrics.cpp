@@ -67,6 +67,10 @@ void NamespaceCounters::count_restored_tokens(std::uint64_t tokens) noexcept {
   restored_tokens_.fetch_add(tokens, std::memory_order_relaxed);
 }
 
+void NamespaceCounters::count_copy(std::uint64_t bytes) noexcept {
+  bytes_copied_.fetch_add(bytes, std::memory_order_relaxed);
+}
+
 NamespaceSnapshot NamespaceCounters::snapshot() const {
   CounterValues values{{"gets", get_.entries.load()},
                        {"hits", get_.succeeded.load()},
@@ -74,6 +78,7 @@ NamespaceSnapshot NamespaceCounters::snapshot() const {
                        {"puts", put_.entries.load()},
                        {"stored", put_.succeeded.load()},
                        {"bytes_written", put_.bytes.load()},
+                       {"bytes_copied", bytes_copied_.load()},
                        {"exists_keys", exists_.entries.load()},
                        {"exists_present", exists_.succeeded.load()},
                        {"prompt_hits", prompt_hits_.load()},

@@ -53,6 +53,7 @@ class NamespaceCounters {
   // reports.
   void count_misses(wire::MissReason reason, std::uint64_t blocks) noexcept;
   void count_restored_tokens(std::uint64_t tokens) noexcept;
+  void count_copy(std::uint64_t bytes) noexcept;
   [[nodiscard]] NamespaceSnapshot snapshot() const;
 
  private:
@@ -68,6 +69,7 @@ class NamespaceCounters {
   Totals exists_;
   std::atomic<std::uint64_t> prompt_hits_{0};
   std::atomic<std::uint64_t> restored_tokens_{0};
+  std::atomic<std::uint64_t> bytes_copied_{0};
   std::atomic<std::uint64_t> reads_{0};    // GET requests with at least one hit
   std::atomic<std::uint64_t> read_us_{0};  // the sum of their durations
   std::array<std::atomic<std::uint64_t>, wire::kMissReasonNames.size()> misses_{};

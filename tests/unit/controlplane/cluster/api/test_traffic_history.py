@@ -131,6 +131,22 @@ def test_a_card_that_was_added_again_counts_from_zero() -> None:
     assert [card.read_bytes for card in sample.cards] == [70]
 
 
+def test_written_bytes_include_the_copies() -> None:
+    table = ReportTable(0.0)
+    sampler = TrafficSampler()
+    for now in range(0, 101, 10):
+        status = dataplane_pb2.GetStatusResponse()
+        status.namespaces["chat"].counters.update({"bytes_written": 3 * now, "bytes_copied": 7 * now})
+        status.namespaces["chat"].lookup_latency.extend(histogram(0))
+        sample = sampler.sample(Reading(status, now), now)
+        table.add("pod", pb.ReportGatewayRequest(gateway_id=str(UUID(int=1)), traffic=sample), now)
+        sampler.acknowledge()
+    traffic = table.traffic(100)
+    for series in (traffic.cluster, *traffic.namespaces):
+        assert series.total.written_bytes == 1000
+        assert series.current.written_bytes_per_second == pytest.approx(10)
+
+
 def test_a_new_leader_knows_nothing_and_then_only_its_own_term(gateway: Gateway) -> None:
     gateway.table = ReportTable(50.0)
     gateway.run(55, 70)
