@@ -237,6 +237,9 @@ class Dataplane:
             `LatencySnapshot.counts`. Names are bytes, because a client may send a name that is not UTF-8.
         """
 
+    def delivered_bytes(self) -> dict[str, int]:
+        """Return the bytes that clients received, by the serial of the card that returned them."""
+
     def incompatible_clients(self) -> list[IncompatibleClient]:
         """Return the clients refused as incompatible in the last minute: at most 8, one per namespace."""
 

@@ -128,6 +128,7 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
             counters=counters,
             gauge_names=sorted(counters.keys() - COUNTER_NAMES),
             latency=map(_histogram, self._dataplane.latency()),
+            delivered_bytes=self._dataplane.delivered_bytes(),
             namespaces={
                 name.decode(errors="backslashreplace"): dataplane_pb2.NamespaceStatus(
                     counters=values, lookup_latency=latency

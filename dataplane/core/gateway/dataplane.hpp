@@ -89,6 +89,7 @@ class Dataplane {
   [[nodiscard]] std::map<std::string, NamespaceSnapshot> namespace_metrics() const {
     return shared_.namespace_metrics.snapshot();
   }
+  [[nodiscard]] CounterValues delivered_bytes() const { return shared_.delivered_bytes.snapshot(); }
   [[nodiscard]] std::vector<IncompatibleClient> incompatible_clients() const {
     return shared_.incompatible_clients.recent(monotonic_now());
   }

@@ -303,6 +303,7 @@ void bind_dataplane(nb::module_& module) {
       .def("counters", &counters)
       .def("latency", &Dataplane::latency)
       .def("namespace_metrics", &namespace_metrics)
+      .def("delivered_bytes", &Dataplane::delivered_bytes)
       .def("incompatible_clients", &Dataplane::incompatible_clients)
       .def("set_secrets", &set_secrets, "secrets"_a)
       .def("set_dhchap_secret", &Dataplane::set_dhchap_secret, "secret"_a)

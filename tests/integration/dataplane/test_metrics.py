@@ -42,6 +42,8 @@ def test_requests_are_counted_by_namespace_operation_and_card(
             every=0.2,
         )
         status = dataplane.status()
+        dataplane.apply([])
+        assert dataplane.status().delivered_bytes == {card.serial: 3000}
 
     nonzero = {
         name: {k: v for k, v in entry.counters.items() if v} for name, entry in status.namespaces.items()

@@ -52,6 +52,9 @@ class ScriptedDataplane:
     def namespace_metrics(self) -> dict[bytes, object]:
         return {}
 
+    def delivered_bytes(self) -> dict[str, int]:
+        return {}
+
     def heartbeat(self) -> float:
         return 0.0
 

@@ -79,6 +79,7 @@ struct Entry {
   bool headroom{false};                       // the envelope may be placed just before `buffer`
   bool duplicate{false};                      // PUT: the card already had the value
   bool late{false};                           // finished while a card may still access `buffer`
+  std::uint8_t source_slot{0};                // GET: the slot of the card that returned the value
 
   [[nodiscard]] bool resolved() const noexcept { return outcome != Outcome::pending; }
   [[nodiscard]] bool memory_lost() const noexcept { return region != nullptr && region->broken(); }

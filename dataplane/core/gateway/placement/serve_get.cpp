@@ -131,6 +131,7 @@ class Get {
   void record_reads(const CardResult& result) {
     for (const BatchEntry& read : result.entries) {
       request_.take_result(read);
+      request_.entries[read.tag].source_slot = result.slot;
       if (read.outcome == Outcome::ok && !contains(responsive_, result.slot))
         read_unanswered_from(result.slot);
       if (read.outcome == Outcome::ok || read.outcome == Outcome::too_small) continue;

@@ -501,6 +501,7 @@ void Session::request_finished(Request& request) {
     const auto duration = Clock::now() - request.received;
     context_.shared.latency.observe(request.op, duration);
     namespace_counters_->count(request, duration);
+    if (request.op == Op::get) context_.shared.delivered_bytes.count(request, request.fanout->cards());
   }
   regions_.quarantine(request);
   append_result(request, output_);

@@ -112,4 +112,23 @@ std::map<std::string, NamespaceSnapshot> NamespaceMetrics::snapshot() const {
   return values;
 }
 
+void DeliveredBytes::count(const Request& get, const UsableCards& cards) {
+  std::array<std::uint64_t, kSlots> by_slot{};
+  for (const Entry& entry : get.entries) {
+    if (entry.outcome == Outcome::ok) by_slot[entry.source_slot] += entry.value_length;
+  }
+  for (Slot slot = 0; slot < kSlots; ++slot) {
+    if (by_slot[slot] == 0) continue;
+    const std::string& serial = cards.serial(slot);
+    const std::lock_guard lock(mutex_);
+    const bool own_entry = bytes_.size() < kLimit || bytes_.contains(serial);
+    (own_entry ? bytes_[serial] : bytes_[NamespaceMetrics::kOverflowName]) += by_slot[slot];
+  }
+}
+
+CounterValues DeliveredBytes::snapshot() const {
+  const std::lock_guard lock(mutex_);
+  return bytes_;
+}
+
 }  // namespace akv::gateway

@@ -1,4 +1,4 @@
-// Latency histograms and per-namespace counters of client requests.
+// Latency histograms, and per-namespace and per-card counters of client requests.
 #pragma once
 
 #include <array>
@@ -12,6 +12,7 @@
 #include <vector>
 
 #include "base/latency_buckets.hpp"
+#include "gateway/placement/context.hpp"
 #include "gateway/placement/request.hpp"
 
 namespace akv::gateway {
@@ -91,6 +92,21 @@ class NamespaceMetrics {
  private:
   mutable std::mutex mutex_;
   std::map<std::string, NamespaceCounters> entries_;
+};
+
+// The bytes that clients received, by the serial of the card that returned them. Unlike a card's own metrics,
+// these counters omit probes, copies and invalid values, and outlive the card's place in the plan. All cards
+// after the first kLimit share one entry. Thread-safe.
+class DeliveredBytes {
+ public:
+  static constexpr std::size_t kLimit = 1024;
+
+  void count(const Request& get, const UsableCards& cards);
+  [[nodiscard]] CounterValues snapshot() const;
+
+ private:
+  mutable std::mutex mutex_;
+  CounterValues bytes_;
 };
 
 }  // namespace akv::gateway

@@ -103,6 +103,7 @@ struct SharedState : Budgets {
   std::vector<Counters> counters;  // per worker
   RequestLatency latency;
   NamespaceMetrics namespace_metrics;
+  DeliveredBytes delivered_bytes;
   std::atomic<std::uint64_t> prefix_copies{0};
   std::atomic<std::uint64_t> sessions{0};
   std::atomic<std::uint64_t> next_session{1};
