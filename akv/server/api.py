@@ -46,7 +46,10 @@ class _Handlers:
     async def get_traffic(self, _request: Message, _context: Any) -> cache_pb2.GetTrafficResponse:
         with suppress(TimeoutError):  # After a timeout, the response has the previous report and its age.
             await asyncio.wait_for(self._gateway.report(), _REPORT_SECONDS)
-        return self._gateway.reports.traffic(time.monotonic())
+        traffic = self._gateway.reports.traffic(time.monotonic())
+        if self._server.discovery:
+            traffic.from_peers.CopyFrom(self._server.peer_reads.summary(traffic.cluster.total.read_bytes))
+        return traffic
 
     async def list_namespaces(self, _request: Message, _context: Any) -> cache_pb2.ListNamespacesResponse:
         namespaces = await list_namespaces(self._gateway, self._server.discovery)

@@ -23,9 +23,11 @@ from akv.server.log import configure_log
 from akv.server.modes import Mode
 from akv.server.peers.discovery import Discovery
 from akv.server.peers.joining import prepare_clears
+from akv.server.peers.reads import PeerReads
 from akv.server.settings import SettingsSource
 from akv.server.validation import Baseline, host_defaults, require_runnable
 from akv.v1 import cluster_pb2 as pb
+from akv.v1 import dataplane_pb2
 from controlplane.base.addresses import HostPort
 from controlplane.base.backoff import Deadline
 from controlplane.base.config.errors import ConfigError
@@ -85,6 +87,7 @@ class Server:
         gateway: None until `configure` is called, and while the mode runs no gateway.
         discovery: None unless the server has peers.
         given_up_clears: The clears that the server gave up at its start in order to join its peers, or None.
+        peer_reads: The bytes that clients have read from each peer.
         reload_error: The reason why the latest reload was refused, or None.
         gateway_grace: Until this deadline, the gateway is expected to be starting.
 
@@ -108,6 +111,7 @@ class Server:
         self._host = CardHost(self.paths.card_records)
         self.cards = [self._card(spec, drives) for spec, drives in cards.items()]
         self.discovery = Discovery(self.mode.peers, self.cards, self.paths.work) if self.mode.peers else None
+        self.peer_reads = PeerReads({card.serial for card in self.cards})
         self.card_list = CardReader(self._host.cli, max_age=0)
         self.wear = WearMonitor(self.paths.work)
         self.endpoint = Endpoint()
@@ -247,8 +251,13 @@ class Server:
             self._gateway_settings(chosen),
             control_port=self._control_port,
             dataplane_port=self._dataplane_port,
+            on_report=self._count_peer_reads,
         )
         return True
+
+    def _count_peer_reads(self, status: dataplane_pb2.GetStatusResponse) -> None:
+        if self.discovery:
+            self.peer_reads.update(status, self.discovery.peers)
 
     async def _close_gateway(self) -> None:
         gateway = self.gateway

@@ -6,7 +6,7 @@ import asyncio
 import os
 import signal
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict
 from http import HTTPStatus
@@ -92,6 +92,7 @@ class Gateway:
     """The server's dataplane and control process, and their configuration.
 
     The constructor writes `settings` to `config_file`. The ports are reserved for the processes' probes.
+    `on_report` receives each status of the dataplane that enters `reports`, in order.
 
     Attributes:
         config: The effective configuration, in which `AKV_CONFIG_*` variables override `settings`.
@@ -109,7 +110,9 @@ class Gateway:
         *,
         control_port: ReservedPort | None = None,
         dataplane_port: ReservedPort | None = None,
+        on_report: Callable[[dataplane_pb2.GetStatusResponse], None] = lambda _: None,
     ) -> None:
+        self._on_report = on_report
         self._config_file = config_file
         self.dataplane = GatewayProcess("akv-dataplane", "dataplane", config_file, dataplane_port)
         self.control = GatewayProcess(
@@ -178,6 +181,7 @@ class Gateway:
             status = await self.status()
             if status is None or not status.plan_sequence:
                 return
+            self._on_report(status)
             self._reporter.update(status, self.plan)
             try:
                 self.reports.add(_NO_CERTIFICATE, self._reporter.next_report(), time.monotonic())

@@ -139,12 +139,17 @@ def _fingerprint_warnings(traffic: Document) -> list[str]:
 
 
 def detail_tables(traffic: Document) -> list[Document]:
-    """Return the `title`, `headings` and `rows` of each non-empty table that explains the hit ratio."""
+    """Return the `title`, `headings` and `rows` of each non-empty table that explains the hits and misses."""
     tables: list[Document] = [
         {
             "title": "misses",
             "headings": ["namespace", "reason", "blocks", "of all asked", "recent", "meaning"],
             "rows": _miss_rows(traffic),
+        },
+        {
+            "title": "read from peers",
+            "headings": ["peer", "read", "of all read"],
+            "rows": _peer_rows(traffic),
         },
         {
             "title": "engines by fingerprint",
@@ -177,6 +182,23 @@ def _share_text(blocks: float, asked: float) -> str:
     # Cap the share at 100 %. A load can miss in this period although its lookup was counted before the
     # period.
     return f"{blocks / max(asked, blocks):.1%}"
+
+
+def peer_text(peer: Document) -> str:
+    """Format a peer's `host` and `address`, either of which may be empty."""
+    if peer["host"] in ("", peer["address"]):
+        return str(peer["address"])
+    return f"{peer['host']} ({peer['address']})" if peer["address"] else str(peer["host"])
+
+
+def _peer_rows(traffic: Document) -> list[list[str]]:
+    reads = traffic["from_peers"]
+    if not reads or not reads["read_bytes"]:
+        return []
+    amounts = [("(all)", reads["read_bytes"])]
+    amounts += [(peer_text(source), source["read_bytes"]) for source in reads["sources"]]
+    all_read = traffic["cluster"]["total"]["read_bytes"]
+    return [[name, format_bytes(amount), _share_text(amount, all_read)] for name, amount in amounts]
 
 
 def _engine_rows(groups: list[Document]) -> list[list[str]]:

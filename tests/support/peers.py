@@ -8,6 +8,7 @@ import json
 import secrets
 import signal
 import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, redirect_stdout, suppress
 from dataclasses import dataclass, field, replace
@@ -17,6 +18,7 @@ from typing import Any
 import akv_client
 import psutil
 from akv_client import Client, Status
+from prometheus_client.parser import text_string_to_metric_families
 
 from tests.hosts import HostNetwork, NetHost, host_network
 from tests.support.akv_command import START_TIMEOUT, run_akv
@@ -26,6 +28,7 @@ NAMESPACE = "chats"
 # A silent peer is forgotten after up to three minutes.
 _WAIT_SECONDS = 400.0
 _POLL_SECONDS = 0.5
+_FETCH = "import sys, urllib.request; print(urllib.request.urlopen(sys.argv[1]).read().decode())"
 
 
 @dataclass(frozen=True)
@@ -116,6 +119,16 @@ class PeerServer:
 
     def status(self) -> dict[str, Any]:
         return dict(json.loads(self.akv("status", "--json")[1]))
+
+    def metric(self, name: str, **labels: str) -> float | None:
+        """Return a sample of /metrics, which only the server's own network namespace can reach."""
+        url = self.program.wait_line("Metrics:", after=START).split()[1]
+        command = self.host.command([sys.executable, "-c", _FETCH, url])
+        text = subprocess.check_output(command, text=True, timeout=START_TIMEOUT)
+        samples = (sample for family in text_string_to_metric_families(text) for sample in family.samples)
+        return next(
+            (sample.value for sample in samples if (sample.name, sample.labels) == (name, labels)), None
+        )
 
     def wait_peers(self, states: dict[PeerServer, str]) -> None:
         """Wait until `akv status` lists exactly these peers, in these states."""

@@ -97,6 +97,7 @@ def _traffic(traffic: Document) -> Document:
         "recent": traffic["cluster"]["current"],
         "recent_seconds": traffic["window_seconds"],
         "recent_age_seconds": traffic["age_seconds"],
+        "from_peers": traffic["from_peers"],
         "engines": sum(group["engines"] for group in traffic["engine_groups"]),
         "models": sorted({model for group in traffic["engine_groups"] for model in group["models"]}),
         "warnings": traffic_warnings(traffic),

@@ -10,6 +10,7 @@ from clustercli.render.traffic import (
     duration_text,
     eviction_text,
     milliseconds_text,
+    peer_text,
     rates_text,
     totals_text,
 )
@@ -64,8 +65,19 @@ def _traffic(traffic: Document) -> Iterator[str]:
     yield _row("Hit ratio:", total["hit_ratio"], recent["hit_ratio"])
     yield _row("Restored:", f"{traffic['total']['restored_tokens']:,} tokens")
     yield _row("Read:", total["read"], recent["read"])
+    if traffic["from_peers"]:
+        yield from _from_peers(traffic["from_peers"])
     yield _row("Mean read:", _read_time(traffic["total"]), _read_time(traffic["recent"]))
     yield _row("Written:", total["write"], recent["write"])
+
+
+def _from_peers(reads: Document) -> Iterator[str]:
+    share = "" if reads["share"] is None else f" ({reads['share']:.1%} of all read)"
+    yield _row("From peers:", format_bytes(reads["read_bytes"]) + share)
+    for source in reads["sources"][:_MAX_LISTED]:
+        yield f"  {peer_text(source)}: {format_bytes(source['read_bytes'])}"
+    if len(reads["sources"]) > _MAX_LISTED:
+        yield f"  {len(reads['sources']) - _MAX_LISTED} more are listed with --json."
 
 
 def _read_time(numbers: Document | None) -> str:
@@ -98,9 +110,7 @@ def _peers(peers: list[Document], cards: list[Document]) -> Iterator[str]:
             text += f", {_fill(serving)}"
         elif peer["state"] == CONNECTED and not peer["serials"]:
             text += ", no drives"
-        has_name = peer["host"] not in ("", peer["address"])
-        name = f"{peer['host']} ({peer['address']})" if has_name else peer["address"]
-        yield f"Peer {name}: {text}"
+        yield f"Peer {peer_text(peer)}: {text}"
     if len(peers) > _MAX_LISTED:
         yield f"{len(peers) - _MAX_LISTED} more peers are listed with --json."
 

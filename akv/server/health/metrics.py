@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from prometheus_client import generate_latest
@@ -21,7 +21,7 @@ _CARD_METRICS: dict[str, tuple[type[GaugeMetricFamily | CounterMetricFamily], st
 
 
 def render_metrics(snapshot: Snapshot, alarms: Sequence[Alarm]) -> str:
-    """Return the metrics of the alarms, the cards, the drives and the gateway. Unknown values are omitted."""
+    """Return the metrics of the alarms, cards, drives, peers and gateway. Unknown values are omitted."""
     own = generate_latest(_Collector(snapshot, alarms)).decode()
     return own + (snapshot.gateway.metrics if snapshot.gateway else "")
 
@@ -37,6 +37,8 @@ class _Collector:
             yield from _card_metrics(self.snapshot.cards)
             yield from _drive_metrics(self.snapshot)
             yield from self.snapshot.listing.collect()
+        if self.snapshot.peer_read_bytes:
+            yield _peer_metric(self.snapshot.peer_read_bytes)
 
 
 def _alarm_metric(alarms: Sequence[Alarm]) -> Metric:
@@ -46,6 +48,15 @@ def _alarm_metric(alarms: Sequence[Alarm]) -> Metric:
     # Prometheus rejects a repeated series, and the alarms about incompatible clients share their subject.
     for labels in sorted({(alarm.name, alarm.severity, alarm.subject) for alarm in alarms}):
         family.add_metric(labels, 1)
+    return family
+
+
+def _peer_metric(read_bytes: Mapping[str, int]) -> Metric:
+    family = CounterMetricFamily(
+        "akv_peer_read_bytes", "Bytes that clients read from the cards of a peer.", labels=["host"]
+    )
+    for host, count in sorted(read_bytes.items()):
+        family.add_metric([host], count)
     return family
 
 

@@ -46,7 +46,14 @@ async def observe(server: Server) -> Snapshot:
             has_lost_clears=discovery.clears is not None and discovery.clears.lost,
         )
     return Snapshot(
-        socket.gethostname(), cards, gateway, listing, alarms, server.options.unavailable_drives, sharing
+        socket.gethostname(),
+        cards,
+        gateway,
+        listing,
+        alarms,
+        server.options.unavailable_drives,
+        sharing,
+        server.peer_reads.by_host(),
     )
 
 

@@ -73,6 +73,7 @@ class Snapshot:
         history_alarms: The alarms that depend on earlier events, such as the cards' wear.
         unavailable_drives: The named drives that no card includes, each with the reason.
         sharing: None unless the server runs with `--peers`.
+        peer_read_bytes: The bytes that clients have read from current and former peers, by host name.
     """
 
     host: str
@@ -82,6 +83,7 @@ class Snapshot:
     history_alarms: Sequence[Alarm] = ()
     unavailable_drives: Mapping[Path, str] = field(default_factory=dict)
     sharing: SharingState | None = None
+    peer_read_bytes: Mapping[str, int] = field(default_factory=dict)
 
     @property
     def connections(self) -> Sequence[dataplane_pb2.CardStatus]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import socket
 import subprocess
 from dataclasses import replace
 from pathlib import Path
@@ -33,7 +34,8 @@ def test_two_servers_share_their_blocks_and_their_clears(short_path: Path) -> No
         first, second = group.servers
         group.start(CAPACITY)
         chat = first.store()
-        second.wait_restored(chat)
+        second.wait_copied(chat)
+        _assert_gain_is_shown(chat, first, second)
         first.wait_restored(second.store())
         assert f"({second.host.address}): connected" in first.akv("status")[1]
 
@@ -42,12 +44,34 @@ def test_two_servers_share_their_blocks_and_their_clears(short_path: Path) -> No
         first.wait_restored(second.store())
 
 
+def _assert_gain_is_shown(chat: Chat, writer: PeerServer, reader: PeerServer) -> None:
+    """`reader` has read and copied `chat`, and has had no other traffic."""
+    size = chat.blocks * chat.block_bytes
+    host = socket.gethostname()
+    reader.wait_restored(chat)
+    traffic = reader.status()["traffic"]
+    assert traffic["total"]["written_bytes"] == size
+    assert traffic["from_peers"] == {
+        "read_bytes": size,
+        "share": size / traffic["total"]["read_bytes"],
+        "sources": [{"host": host, "address": writer.host.address, "read_bytes": size}],
+    }
+    assert f"{host} ({writer.host.address})" in reader.akv("stats")[1]
+    wait_until(lambda: reader.metric("akv_peer_read_bytes_total", host=host) == size, "the metric", every=0.5)
+    assert writer.status()["traffic"]["from_peers"]["read_bytes"] == 0
+
+
 def test_guide(short_path: Path) -> None:
     """Runs docs/get-started/peers.md on the first server. tests/systemd starts the unit with peers."""
     units = short_path / "etc"
     units.mkdir()
     replacements = {"/dev/nvme1n1 /dev/nvme2n1": CAPACITY, "/etc/akv": str(units), "-g akv-serve": ""}
-    varying = {r"\d+(\.\d+){3}": "ADDRESS", r"^Peer \S+ (.*connected), .*": r"Peer \1"}
+    varying = {
+        r"\d+(\.\d+){3}": "ADDRESS",
+        r"^Peer \S+ (.*connected), .*": r"Peer \1",
+        r"^From peers: [\d.]+ .iB \([\d.]+%": "From peers: SIZE (SHARE",
+        r"^  \S+ \(ADDRESS\): [\d.]+ .iB": "HOST (ADDRESS): SIZE",
+    }
     with peer_group(short_path, 3) as group:
         first, second, third = group.servers
         environment = {"HOME": str(short_path), "AKV_DIR": str(first.directory)}
@@ -64,6 +88,7 @@ def test_guide(short_path: Path) -> None:
             guide.start(server)
             second.start(*group.options, CAPACITY, "--secret", short_path / "akv.secret")
             third.start(*group.options, CAPACITY)
+            first.wait_restored(second.store())
             guide.poll(user)
 
             guide.run(user)

@@ -78,6 +78,20 @@ def test_only_a_failed_check_changes_the_health(result: str, expected: str) -> N
     assert "the cause\n  Fix: the fix" in screen
 
 
+def test_reads_from_peers_are_shown_only_on_a_server_with_peers() -> None:
+    *others, traffic = full_cache()
+    assert isinstance(traffic, cache_pb2.GetTrafficResponse)
+    assert "From peers" not in status(*others, traffic)[1]
+    traffic.from_peers.SetInParent()
+    assert "From peers: 0 B\n" in status(*others, traffic)[1]
+
+    sources = [cache_pb2.PeerSource(host="gpu", address=f"192.0.2.{n}", read_bytes=TIB) for n in range(10)]
+    traffic.from_peers.CopyFrom(cache_pb2.PeerReads(read_bytes=10 * TIB, share=0.25, sources=sources))
+    screen = status(*others, traffic)[1]
+    assert "From peers: 10 TiB (25.0% of all read)\n  gpu (192.0.2.0): 1 TiB\n" in screen
+    assert "2 more" in screen
+
+
 def test_unknown_is_not_healthy() -> None:
     health, screen = status(pb.ListAlarmsResponse())
     assert health == "degraded"

@@ -60,6 +60,7 @@ DOCUMENTS: dict[str, dict[str, Any]] = {
                 )
             ],
             over_quota=["c"],
+            from_peers=cache_pb2.PeerReads(share=1, sources=[cache_pb2.PeerSource()]),
             engine_groups=[cache_pb2.EngineGroup(models=["m"], hosts=["h"], differing_parts=["p"])],
         ),
         pb.GetCardUsageResponse(
@@ -128,6 +129,9 @@ TYPES = {
     "peers": "list of object",
     "address": "str",
     "serials": "list of str",
+    "from_peers": "object",
+    "share": "float",
+    "sources": "list of object",
 }
 # Keys whose type depends on their position.
 TYPES_BY_PATH = {
