@@ -19,10 +19,20 @@ from tests.support.addresses import LoopbackNet
 from tests.support.akv_command import START_TIMEOUT
 from tests.support.blocks import count_hits, store_blocks
 from tests.support.procs import DEFAULT_TIMEOUT, wait_until
-from tests.support.prometheus import PORT, RULES_FILE, alert_rules, is_ready, scrape_checked, start_prometheus
+from tests.support.prometheus import (
+    PORT,
+    RULES_FILE,
+    alert_rules,
+    is_ready,
+    run_promtool,
+    scrape_checked,
+    start_prometheus,
+)
 
 DASHBOARD = json.loads(RULES_FILE.with_name("dashboard.json").read_text())
 VARIABLES = {"job": "akv", "instance": ".+", "__rate_interval": "5m"}
+# Only `akv serve --peers` exports this metric. tests/e2e/server/test_peers.py checks its value.
+PEER_METRIC = "akv_peer_read_bytes_total"
 
 
 def query(address: str, expression: str) -> list[float]:
@@ -44,6 +54,30 @@ def dashboard_queries() -> list[str]:
     return panels + [
         re.sub(r"label_values\((.*), (\w+)\)", r"count by (\2) (\1)", text) for text in variables
     ]
+
+
+def test_peer_panels_show_the_rate_by_host_and_the_share_by_server(tmp_path: Path) -> None:
+    growth = {
+        f'{PEER_METRIC}{{job="akv",instance="a",host="b"}}': 60,
+        f'{PEER_METRIC}{{job="akv",instance="a",host="c"}}': 120,
+        'xkv_gateway_read_bytes_total{job="akv",instance="a"}': 720,
+    }
+    expected: list[dict[str, float]] = [{'{host="b"}': 1, '{host="c"}': 2}, {'{instance="a"}': 0.25}]
+    queries = [expression for expression in dashboard_queries() if PEER_METRIC in expression]
+    test = {
+        "interval": "1m",
+        "input_series": [{"series": name, "values": f"0+{step}x10"} for name, step in growth.items()],
+        "promql_expr_test": [
+            {
+                "expr": Template(expression).substitute(VARIABLES),
+                "eval_time": "10m",
+                "exp_samples": [{"labels": labels, "value": value} for labels, value in samples.items()],
+            }
+            for expression, samples in zip(queries, expected, strict=True)
+        ],
+    }
+    (tmp_path / "test.yml").write_text(yaml.safe_dump({"tests": [test]}))
+    run_promtool("test", "rules", tmp_path / "test.yml")
 
 
 def test_every_query_returns_data(short_path: Path, tmp_path: Path, loopback_net: LoopbackNet) -> None:
@@ -78,7 +112,8 @@ def test_every_query_returns_data(short_path: Path, tmp_path: Path, loopback_net
             scrape_checked(target)
             # A card reports its fill later than the traffic, and each rate needs two samples of its own.
             for expression in dashboard_queries():
-                wait_until(partial(has_data_with_traffic, expression), expression, every=0.5)
+                if PEER_METRIC not in expression:
+                    wait_until(partial(has_data_with_traffic, expression), expression, every=0.5)
 
             names = {name for rule in alert_rules() for name in re.findall(r"xkv_gateway_\w+", rule["expr"])}
             # It exists only during a fault. tests/unit/controlplane/gateway/test_status.py covers it.
