@@ -63,8 +63,8 @@ def _peer_alarms(peer: Peer, connections: Sequence[CardStatus]) -> Iterator[Alar
         yield Alarm("warning", "clears-refused", peer.address, text, remedy)
     if peer.answer is not None and any(history.is_slow for history in peer.lookups.values()):
         text = (
-            f"{peer.answer.host} takes more than {LATE_SECONDS * 1000:g} ms for most lookups, which also "
-            "delays this server's own conversations"
+            f"{peer.answer.host} takes more than {LATE_SECONDS * 1000:g} ms for most lookups, which can "
+            "also delay this server's own conversations"
         )
         yield Alarm("warning", "peer-slow", peer.address, text, _SLOW_REMEDY)
     serials = {card.serial for card in peer.cards}

@@ -7,6 +7,7 @@ import secrets
 import socket
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import chain, islice
 from pathlib import Path
@@ -27,7 +28,7 @@ from controlplane.base.backoff import Backoff
 from controlplane.base.disk_errors import error_text
 from controlplane.base.logging import get_logger
 from controlplane.base.namespaces import Clear, ClearTable
-from controlplane.base.tasks import until_first
+from controlplane.base.tasks import take_event, until_first
 from controlplane.base.version import package_version
 from controlplane.gateway.dataplane import DataplaneError
 
@@ -36,6 +37,8 @@ log = get_logger("peers")
 # Debian and Ubuntu map the host's own name to this address in /etc/hosts.
 _OWN_NAME_ADDRESS = "127.0.1.1"
 _FIRST_RETRY_SECONDS = 0.1
+# This marker exists once a peer has answered, which shows that the server has not been running alone.
+MET_PEERS_FILE = "has_met_peers"
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +66,7 @@ class Discovery:
         self.clears: ClearTable | None = None
         self.unlisted = UnlistedCallers()
         self.listeners = Listeners(inquiry_handler(settings.secret, self._describe))
+        self._met_peers = state_dir / MET_PEERS_FILE
         self._secret = settings.secret
         self._cards = cards
         self._instance = secrets.token_hex(16)
@@ -108,7 +112,8 @@ class Discovery:
             else:
                 backoff.reset()
                 await self._update_gateway(gateway)
-                await asyncio.sleep(POLL_SECONDS)
+                # A server that starts serves cleared blocks until it has asked its peers, so ask them early.
+                await take_event(self.names.changed, POLL_SECONDS)
 
     async def _ask_peers(self, gateway: Gateway) -> None:
         known = (await self.merge_clears(gateway, {})).clears
@@ -137,6 +142,9 @@ class Discovery:
             refused_clears=selection.refused,
         )
         _log_changes(self.peers, peers)
+        if any(peer.answer for peer in peers) and not self._met_peers.exists():
+            with suppress(OSError):  # The next round tries again.
+                self._met_peers.touch()
         self.peers = peers
         self._asked = set(addresses)
 

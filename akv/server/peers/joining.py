@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from akv.server.peers.discovery import PeerSettings
+from akv.server.peers.discovery import MET_PEERS_FILE, PeerSettings
 from controlplane.base.logging import get_logger
 from dataplane.saved_generations import GenerationsFile, PeerGroup, SavedGenerations
 
@@ -54,7 +54,7 @@ def prepare_clears(state_dir: Path, peers: PeerSettings | None) -> tuple[int, Gi
     """
     file = GenerationsFile(state_dir)
     saved, _ = file.read()
-    state, given_up = _join(saved, peers) if peers else (_leave(saved), None)
+    state, given_up = _join(saved, peers, state_dir / MET_PEERS_FILE) if peers else (_leave(saved), None)
     if state != saved:
         file.write(state)
     if given_up:
@@ -69,11 +69,15 @@ def _leave(saved: SavedGenerations) -> SavedGenerations:
     return saved.model_copy(update={"group": group})
 
 
-def _join(saved: SavedGenerations, peers: PeerSettings) -> tuple[SavedGenerations, GivenUpClears | None]:
+def _join(
+    saved: SavedGenerations, peers: PeerSettings, met_peers: Path
+) -> tuple[SavedGenerations, GivenUpClears | None]:
     group = PeerGroup(secret_id=peers.secret.identifier(), names=frozenset(peers.names))
     kept = {}
-    if saved.group is not None and _is_same_group(saved.group, group):
+    if saved.group is not None and _is_same_group(saved.group, group, has_met_peers=met_peers.exists()):
         kept = saved.clears if saved.group.left_with is None else saved.group.left_with
+    else:
+        met_peers.unlink(missing_ok=True)
     private = {name for name, _ in saved.clears.items() ^ kept.items()} | saved.namespaces.keys()
     given_up = None
     if private or saved.default_generation or saved.lost:
@@ -87,6 +91,7 @@ def _join(saved: SavedGenerations, peers: PeerSettings) -> tuple[SavedGeneration
     return state, given_up
 
 
-def _is_same_group(before: PeerGroup, now: PeerGroup) -> bool:
-    """Return True unless both the secret and a name are new. A group may change its list or its secret."""
-    return now.secret_id == before.secret_id or now.names <= before.names
+def _is_same_group(before: PeerGroup, now: PeerGroup, *, has_met_peers: bool) -> bool:
+    """Return True if the server stays in its group. A group may change either its secret or its names."""
+    has_new_name = not now.names <= before.names
+    return not has_new_name or (has_met_peers and now.secret_id == before.secret_id)

@@ -26,10 +26,12 @@ class PeerNames:
 
     Attributes:
         errors: The reason for each name whose latest lookup failed.
+        changed: Set when a name gets other addresses.
     """
 
     def __init__(self, names: Sequence[str], file: Path) -> None:
         self.errors: dict[str, str] = {}
+        self.changed = asyncio.Event()
         self._file = file
         saved: dict[str, list[str]] = {}
         with suppress(OSError, ValueError):  # The file matters only until DNS answers.
@@ -66,6 +68,7 @@ class PeerNames:
         addresses = sorted(address for address in found if not _needs_zone(address))
         if addresses != self._addresses[name]:
             self._addresses[name] = addresses
+            self.changed.set()
             with suppress(OSError):
                 write_atomically(self._file, json.dumps(self._addresses), 0o600, durable=False)
 

@@ -122,6 +122,8 @@ def test_a_clear_reaches_a_peer_that_was_down_through_another_peer(short_path: P
         second.wait_copied(shared)
         first.stop()
 
+        second.stop()
+        second.start(*group.options, "--peers", "localhost")  # A longer list is still the same group.
         absent.start(*group.options)
         absent.wait_restored(shared)
         assert absent.restore(cleared) == 0

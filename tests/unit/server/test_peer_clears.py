@@ -17,7 +17,7 @@ from akv.server.peers.clears import (
     relayed_clears,
     select_clears,
 )
-from akv.server.peers.discovery import PeerSettings
+from akv.server.peers.discovery import MET_PEERS_FILE, PeerSettings
 from akv.server.peers.joining import prepare_clears
 from akv.server.peers.messages import MAX_CLEARS, Answer
 from akv.server.peers.protocol import MAX_ANSWER_BYTES
@@ -100,13 +100,21 @@ def saved_clears(directory: Path) -> dict[str, Clear]:
 
 
 @pytest.mark.parametrize(
-    ("settings", "keeps_clears"),
-    [(peers(), True), (peers(names="cd"), True), (peers("t", "a"), True), (peers("t", "ac"), False)],
+    ("settings", "has_met_peers", "keeps_clears"),
+    [
+        (peers(), False, True),
+        (peers("t", "a"), False, True),
+        (peers(names="cd"), True, True),
+        (peers(names="abc"), False, False),
+        (peers("t", "ac"), True, False),
+    ],
 )
 def test_a_server_keeps_its_clears_unless_it_moves_to_another_group(
-    tmp_path: Path, settings: PeerSettings, keeps_clears: bool
+    tmp_path: Path, settings: PeerSettings, has_met_peers: bool, keeps_clears: bool
 ) -> None:
     assert prepare_clears(tmp_path, peers()) == (0, None)
+    if has_met_peers:
+        (tmp_path / MET_PEERS_FILE).touch()
     change(tmp_path, clears={"a": CLEAR})
     assert prepare_clears(tmp_path, None) == (0, None)
     epoch, given_up = prepare_clears(tmp_path, settings)
