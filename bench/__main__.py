@@ -26,6 +26,7 @@ from bench.suites import (
     restore,
     scheduler_cpu,
     serving,
+    sharing,
     size,
     vllm_ttft,
 )
@@ -39,6 +40,7 @@ SUITES: dict[str, Callable[[Options, Result], None]] = {
     "restore": restore.run,
     "lookup": lookup.run,
     "eviction": eviction.run,
+    "sharing": sharing.run,
     "encryption": encryption.run,
     "failures": failures.run,
     "vllm-ttft": vllm_ttft.run,

@@ -30,6 +30,7 @@ _TABLES = {
     "peers": ["GB/s"],
     "scheduler-cpu": ["scheduler's thread, CPU ms"],
     "serving": ["two replicas"],
+    "sharing": ["% hits", "bytes written per new byte", "% of reads from peers"],
     "vllm-ttft": ["TTFT, ms", "warm TTFT of Llama-70B, emulated GPU, ms"],
 }
 
