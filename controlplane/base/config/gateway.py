@@ -202,8 +202,8 @@ class GatewayConfig(ClusterClientSettings):
     placement: Literal["local", "spread"] = Field(
         default="local",
         description="`local` stores on `own_cards`, and keeps a copy there of every value that is read from "
-        "another card. `spread` ignores `own_cards` and stores each dialog once, on any card, which suits "
-        "fast networks and scarce drives.",
+        "another card. `spread` ignores `own_cards` and stores each dialog once, on any card. It writes "
+        "less and hits more often on scarce drives, but most reads cross the network.",
     )
     dynamic_devices: bool = Field(
         default=False,
