@@ -80,9 +80,12 @@ async def test_every_absent_drive_of_a_wide_card_is_reported(short_path: Path) -
     for drive in spec.drives:
         drive.path.unlink()
     async with supervised(spec, [spec], short_path) as card:
-        await eventually(lambda: card.running, "the card waits", START_TIMEOUT)
-        listed = await CardHost(short_path).list_cards()
-        states = card.drive_states(listed.get(card.serial), await card.stats())
+        async with asyncio.timeout(START_TIMEOUT):
+            listed = None
+            while listed is None or listed.drive_error is None:
+                await asyncio.sleep(POLL_SECONDS)
+                listed = (await CardHost(short_path).list_cards()).get(card.serial)
+        states = card.drive_states(listed, await card.stats())
         assert [state.failed for state in states] == [True] * 16
 
 
