@@ -3,6 +3,9 @@
 `akv serve` cannot do this work, because its container has no privileges and sees only its own folders.
 Kubernetes does not start a container with a missing or failed volume, so each drive's volume is a link in the
 state directory. The link leads to the drive, or else to a placeholder that tells `akv serve` what is wrong.
+
+Of the node, this container sees only the drives' common directory, akv's own folders and one file of the
+system disk. The chart mounts each of them at its own path below `--root`.
 """
 
 from __future__ import annotations
@@ -30,6 +33,11 @@ log = get_logger("drives")
 _POLL_SECONDS = 1.0
 # Time to wait for the other drives once one drive is usable. A node mounts its drives one after another.
 _LATE_DRIVE_SECONDS = 60.0
+# Time to wait for the first usable drive. Only a restarted container sees a file system that has replaced the
+# drives' common directory. The kubelet resets its restart backoff for a container that has run this long.
+_FIRST_DRIVE_SECONDS = 600.0
+# The chart mounts this file read-only, so that its device number identifies the node's root file system.
+_SYSTEM_DISK_FILE = Path("/etc/hosts")
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +79,7 @@ class _Folder:
 
     def _prepare(self) -> None:
         try:
+            self._require_visible()
             self._require_mounted()
             self._require_space()
             self.path.mkdir(0o700, exist_ok=True)
@@ -82,8 +91,16 @@ class _Folder:
         else:
             self.problem = None
 
+    def _require_visible(self) -> None:
+        for path in self.path.parents:
+            if path.is_symlink() and not path.exists():
+                raise DriveUnavailableError(
+                    f"the link {path} is broken or leaves the drives' common directory; name its target in "
+                    "server.drives"
+                )
+
     def _require_mounted(self) -> None:
-        system_disks = {os.stat("/").st_dev, self._node.state.stat().st_dev}
+        system_disks = {_SYSTEM_DISK_FILE.stat().st_dev, self._node.state.stat().st_dev}
         was_mounted = self._node.state / "mounted" / self.path.relative_to("/")
         if self.path.parent.stat().st_dev not in system_disks:
             was_mounted.mkdir(parents=True, exist_ok=True)
@@ -133,28 +150,40 @@ def _hand_over(folder: Path, mode: int, node: Node) -> None:
         os.close(descriptor)
 
 
-def prepare_node(node: Node, drives: Sequence[Path], late_drive_seconds: float = _LATE_DRIVE_SECONDS) -> None:
+def prepare_node(
+    node: Node,
+    drives: Sequence[Path],
+    first_drive_seconds: float = _FIRST_DRIVE_SECONDS,
+    late_drive_seconds: float = _LATE_DRIVE_SECONDS,
+) -> None:
     """Wait until a drive is usable, and then create the link `drive-N` for each folder in `drives`.
 
     Args:
         node: The release's settings.
         drives: The arguments of `akv serve`: devices, which need no preparation, and folders.
+        first_drive_seconds: Time to wait for the first usable drive.
         late_drive_seconds: Time to wait for the other drives once one drive is usable.
+
+    Raises:
+        DriveUnavailableError: No drive became usable in time.
     """
     folders = {
         f"drive-{number}": _Folder(path, node)
         for number, path in enumerate(drives)
         if not path.is_relative_to("/dev")
     }
-    deadline = None
+    first_drive = Deadline(first_drive_seconds)
+    late_drives = None
     while True:
         for folder in folders.values():
             folder.poll()
         unusable = sum(folder.problem is not None for folder in folders.values())
-        if deadline is None and unusable < len(drives):
-            deadline = Deadline(late_drive_seconds)
-        if unusable == 0 or (deadline is not None and deadline.expired):
+        if late_drives is None and unusable < len(drives):
+            late_drives = Deadline(late_drive_seconds)
+        if unusable == 0 or (late_drives is not None and late_drives.expired):
             break
+        if late_drives is None and first_drive.expired:
+            raise DriveUnavailableError("no drive is usable")
         time.sleep(_POLL_SECONDS)
     for name, folder in folders.items():
         folder.link(name)
@@ -166,7 +195,7 @@ def prepare_node(node: Node, drives: Sequence[Path], late_drive_seconds: float =
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--root", type=Path, required=True, help="mount point of the node's root directory")
+    parser.add_argument("--root", type=Path, required=True, help="where the node's paths are mounted")
     parser.add_argument("--runtime", type=Path, required=True)
     parser.add_argument("--state", type=Path, required=True)
     parser.add_argument("--owner", type=int, required=True)
@@ -180,7 +209,11 @@ def main() -> None:
     os.chroot(options.root)  # Absolute links then resolve as they do on the node.
     os.chdir("/")
     node = Node(options.runtime, options.state, options.owner, options.allow_system_disk)
-    prepare_node(node, options.drives)
+    try:
+        prepare_node(node, options.drives)
+    except DriveUnavailableError as error:
+        log.warning("Restarting to see the node's current mounts", reason=str(error))
+        sys.exit(1)
 
 
 if __name__ == "__main__":

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from akv.server.drive_list import unavailable_drives
+from akv.server.errors import DriveUnavailableError
 from akv.server.prepare_node import Node, prepare_node
 
 # A device counts as usable, so the folders beside it are not awaited for ever.
@@ -51,6 +52,22 @@ def test_only_drive_is_awaited(node: Node, tmp_path: Path) -> None:
             waiting.result(0.1)
         (tmp_path / "late").mkdir()
     assert (node.state / "drive-0/cache").samefile(tmp_path / "late/cache")
+
+
+def test_wait_for_the_first_drive_ends_so_that_the_container_restarts(node: Node, tmp_path: Path) -> None:
+    missing = tmp_path / "missing/cache"
+    with pytest.raises(DriveUnavailableError):
+        prepare_node(node, [missing], first_drive_seconds=0)
+    prepare_node(node, [missing, tmp_path / "drive/cache"], first_drive_seconds=0, late_drive_seconds=0.1)
+    assert (node.state / "drive-1/cache").samefile(tmp_path / "drive/cache")
+
+
+def test_link_to_a_drive_is_followed_or_named(node: Node, tmp_path: Path) -> None:
+    link = tmp_path / "link"
+    link.symlink_to(tmp_path / "target")
+    assert f"link {link}" in str(problem(node, link / "directory/cache"))
+    (tmp_path / "target/directory").mkdir(parents=True)
+    assert problem(node, link / "directory/cache") is None
 
 
 def test_planted_link_is_not_followed(node: Node, tmp_path: Path) -> None:
