@@ -77,7 +77,8 @@ def test_gateway_daemonset_mounts_the_files_that_its_settings_name(example: str,
     [container] = pod["containers"]
     assert container["command"] + container["args"] == ["akv", "serve", "--config=/etc/akv/gateway.yaml"]
     mounts = container["volumeMounts"]
-    assert {mount["name"] for mount in mounts} == {volume["name"] for volume in pod["volumes"]} - {"akv-node"}
+    unmounted = {volume["name"] for volume in pod["volumes"]} - {mount["name"] for mount in mounts}
+    assert unmounted == {"akv-node-state", "akv-node-runtime"}
     for key in ("cluster_key", "dhchap_secret_file", "namespace_secrets"):
         assert [Path(mount["mountPath"]) for mount in mounts].count(Path(settings[key]).parent) == 1
 
@@ -88,6 +89,41 @@ def test_only_devices_make_the_server_privileged() -> None:
     [container] = server_pod("server.drives={/mnt/nvme/,/dev/nvme1n1}")["containers"]
     assert container["securityContext"]["privileged"]
     assert container["args"][-3:] == ["--user=akv", "/mnt/nvme/akv-cache.default.akv", "/dev/nvme1n1"]
+
+
+@pytest.mark.parametrize(
+    ("drives", "writable"),
+    [
+        ("/mnt/nvme/", {"/mnt/nvme"}),
+        ("/data", {"/data"}),
+        ("/mnt/disks/a,/mnt/disks/b/cache", {"/mnt/disks"}),
+        ("/mnt/nvme1,/mnt/nvme10", {"/mnt"}),
+        ("/mnt/a/b/c,/mnt/a", {"/mnt/a"}),
+        ("/data1,/data2", {"/"}),
+        ("/mnt/nvme,/dev/nvme1n1", {"/"}),
+        ("/dev/nvme1n1", set()),
+    ],
+)
+def test_init_container_mounts_the_drives_common_directory(drives: str, writable: set[str]) -> None:
+    pod = server_pod(f"server.drives={{{drives}}}")
+    volumes = {volume["name"]: volume for volume in pod["volumes"]}
+    [container] = pod["initContainers"]
+    found = set()
+    for mount in container["volumeMounts"]:
+        path = volumes[mount["name"]]["hostPath"]["path"]
+        assert mount["mountPath"] == f"/node{path}".rstrip("/")
+        if not mount.get("readOnly") and "/akv-node/default/akv" not in path:
+            found.add(path)
+    assert found == writable
+
+
+def test_kubelet_awaits_the_directory_unless_the_users_init_container_may_create_it() -> None:
+    def host_path(*settings: str) -> Any:
+        volumes = server_pod(DIRECTORY, *settings)["volumes"]
+        return next(volume["hostPath"] for volume in volumes if volume["name"] == "akv-drives")
+
+    assert host_path()["type"] == "Directory"
+    assert "type" not in host_path("server.initContainers[0].name=raid")
 
 
 @pytest.mark.parametrize(("drives", "gibibytes"), [(1, 10), (1, 28_000), (8, 3_500)])

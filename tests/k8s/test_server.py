@@ -23,6 +23,8 @@ from tests.support.k8s.runbook import Runbook
 MODEL = os.environ.get("AKV_TEST_MODEL")
 NODES = [Node("node-2"), Node("node-3")]
 DRIVE = "/mnt/nvme"
+STATE = "/var/lib/akv-node/akv/akv"
+RUNTIME = "/run/akv-node/akv/akv"
 LOCAL_GETS = "xkv_gateway_storage_group_local_gets_total"
 # The test nodes' containerd is older than the releases whose default profile blocks io_uring.
 NO_IO_URING = {
@@ -88,6 +90,25 @@ def restart(release: Release) -> None:
 
 def servers(release: Release) -> list[Pod]:
     return running_pods(release.namespace, "akv-gateway=akv")
+
+
+def server_on(release: Release, node: Node) -> Pod:
+    [server] = wait_for(
+        lambda: [pod for pod in servers(release) if pod.node.name == node.name], f"{node.name} has a server"
+    )
+    return server
+
+
+def replace_server(release: Release, node: Node) -> Pod:
+    release.namespace.kubectl("delete", "pod", server_on(release, node).name)
+    return server_on(release, node)
+
+
+def wait_volume_refused(release: Release, server: Pod) -> None:
+    selector = f"--field-selector=involvedObject.name={server.name},reason=FailedMount"
+    wait_for(
+        lambda: DRIVE in release.namespace.kubectl("get", "events", selector), f"the kubelet awaits {DRIVE}"
+    )
 
 
 def wait_logged(release: Release, server: Pod, text: str) -> None:
@@ -158,16 +179,74 @@ def test_server_waits_for_a_drive_that_is_not_mounted(release: Release) -> None:
 
 def test_new_node_waits_for_its_drive(kubernetes: Kubernetes, release: Release) -> None:
     node = Node("node-1")
-    node.run("mkdir", DRIVE)
     run("kubectl", "label", "node", node.name, "nvidia.com/gpu.present=true")
-    [server] = wait_for(
-        lambda: [pod for pod in servers(release) if pod.node.name == node.name], "the node has a server"
-    )
+    server = server_on(release, node)
+    wait_volume_refused(release, server)
+    node.run("mkdir", DRIVE)
     wait_logged(release, server, "on the system disk")
     assert not node.run("ls", DRIVE)
     mount_xfs(kubernetes, node, DRIVE)
     wait_rolled_out(release)
     assert not any(server.restarts().values())
+
+
+def test_init_container_writes_only_to_the_drive_and_akvs_folders(release: Release) -> None:
+    node = Node("node-1")
+    device = node.run("findmnt", "--noheadings", "--output=SOURCE", DRIVE).strip()
+    node.run("mount", "--mkdir", "--bind", DRIVE, "/mnt/other")
+    node.run("umount", DRIVE)  # The init container keeps running while it waits.
+    server = replace_server(release, node)
+    wait_logged(release, server, "no longer mounted")
+
+    def as_init(*command: str) -> str:
+        return release.namespace.kubectl("exec", server.name, "--container=wait-for-drives", "--", *command)
+
+    mounts = as_init("findmnt", "--list", "--noheadings", "--options=rw", "--output=TARGET").split()
+    assert {path.removeprefix("/node") for path in mounts if path.startswith("/node")} == {
+        DRIVE,
+        STATE,
+        f"{STATE}/state",
+        RUNTIME,
+        f"{RUNTIME}/socket",
+    }
+    for folder in (DRIVE, STATE, RUNTIME):
+        as_init("touch", f"/node{folder}/written")
+        node.run("rm", f"{folder}/written")
+    for folder in (
+        "/tmp",
+        "/dev/shm",
+        "/run",
+        "/var/lib/kubelet",
+        "/mnt/other",
+        f"{DRIVE}/..",
+        f"{STATE}/..",
+    ):
+        with pytest.raises(CommandError, match=r"Read-only file system|No such file"):
+            as_init("touch", f"/node{folder}/written")
+    assert not as_init("find", "/node", "-name", "containerd.sock")
+    for folder in (f"{STATE}/state", f"{RUNTIME}/socket"):
+        with pytest.raises(CommandError, match="busy"):
+            as_init("mv", f"/node{folder}", f"/node{folder}.old")
+
+    node.run("mount", device, DRIVE)
+    node.run("umount", "/mnt/other")
+    wait_rolled_out(release)
+
+
+def test_server_starts_once_its_only_drive_is_replaced(kubernetes: Kubernetes, release: Release) -> None:
+    node = Node("node-1")
+    node.run("xfs_io", "-x", "-c", "shutdown", DRIVE)
+    server = replace_server(release, node)
+    wait_volume_refused(release, server)
+    node.run("umount", DRIVE)
+    mount_xfs(kubernetes, node, DRIVE, "--read-only")
+    wait_logged(release, server, "Read-only file system")
+    node.run("umount", DRIVE)
+    mount_xfs(kubernetes, node, DRIVE)
+    # The init container would exit by itself after ten minutes.
+    server.first_process("wait-for-drives").terminate()
+    wait_rolled_out(release)
+    assert server_on(release, node).name == server.name
 
 
 def test_upgrade_passes_a_node_that_is_down(release: Release) -> None:
@@ -200,24 +279,62 @@ def test_ipv6_pods_pass_their_probes_and_helm_test_has_a_secret(release: Release
 
 
 def test_server_serves_beside_unavailable_directories(kubernetes: Kubernetes, release: Release) -> None:
-    new = ["/mnt/missing", "/mnt/unmounted", "/mnt/read-only", "/mnt/dead"]
+    new = [
+        "/mnt/missing/drive",
+        "/mnt/unmounted",
+        "/mnt/system",
+        "/mnt/read-only",
+        "/mnt/dead",
+        "/mnt/outside",
+    ]
     for node in NODES:
         node.run("mkdir", "/mnt/unmounted")
+        # The test nodes keep their state on another file system than their root directory.
+        node.run("mount", "--mkdir", "--bind", "/usr/share", "/mnt/system")
+        mount_xfs(kubernetes, node, "/run/outside")
+        node.run("ln", "--symbolic", "/run/outside", "/mnt/outside")
         mount_xfs(kubernetes, node, "/mnt/read-only", "--read-only")
         mount_xfs(kubernetes, node, "/mnt/dead")
-        mount_xfs(kubernetes, node, "/mnt/used")
+        mount_xfs(kubernetes, node, "/mnt/disks/used")
+        node.run("ln", "--symbolic", "/mnt/disks/used", "/mnt/used")
     upgrade(release, {"server": {"drives": [DRIVE, "/mnt/used"]}})
     for node in NODES:
+        assert node.run("ls", "/mnt/disks/used/akv-cache.akv.akv")
         for directory in ("/mnt/dead", "/mnt/used"):
             node.run("xfs_io", "-x", "-c", "shutdown", directory)
     upgrade(release, {"server": {"drives": [DRIVE, "/mnt/used", *new]}})
     for engine in release.pods():
         engine.wait_hit(engine.store_prompt())
         assert not engine.node.run("ls", "/mnt/unmounted")
+        wait_logged(release, engine.gateway, 'drive=/mnt/system reason="the directory is on the system disk')
         alarms = engine.gateway.alarms()
         assert engine.metric("akv_drive_state") == len([DRIVE, "/mnt/used", *new])
         assert all(directory in alarms for directory in ("/mnt/used", *new)), alarms
+
+
+def test_server_serves_beside_a_missing_drive_in_the_root_directory(release: Release) -> None:
+    upgrade(release, {"server": {"drives": [DRIVE, "/missing", "/mnt/outside"]}})
+    for engine in release.pods():
+        engine.wait_hit(engine.store_prompt())
+        assert "/missing" in engine.gateway.alarms()
+        assert engine.node.run("ls", "/run/outside/akv-cache.akv.akv")
     upgrade(release, {"server": {"drives": [DRIVE]}})
+
+
+def test_users_init_container_provides_the_only_drive_as_a_link(release: Release) -> None:
+    container = {
+        "name": "provide",
+        "image": IMAGE,
+        "command": ["ln", "--symbolic", "--force", "--no-target-directory", DRIVE, "/mnt/provided"],
+        "securityContext": {"runAsUser": 0},
+        "volumeMounts": [{"name": "mnt", "mountPath": "/mnt"}],
+    }
+    volume = {"name": "mnt", "hostPath": {"path": "/mnt"}}
+    values = {"drives": ["/mnt/provided"], "initContainers": [container], "volumes": [volume]}
+    upgrade(release, {"server": values})
+    for engine in release.pods():
+        engine.wait_hit(engine.store_prompt())
+    upgrade(release, {"server": {"drives": [DRIVE], "initContainers": [], "volumes": []}})
 
 
 def test_server_serves_and_exports_its_drives_without_io_uring(release: Release) -> None:

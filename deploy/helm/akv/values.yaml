@@ -26,6 +26,7 @@ env: []
 # Of the section `gateway`, only config, namespaceSecrets and control.port apply to these pods.
 server:
   # Existing directories, such as /mnt/nvme, or blank devices, such as /dev/disk/by-path/pci-0000:5e:00.0-nvme-1.
+  # An init container mounts their common directory as root, so keep them below one directory such as /mnt/disks.
   drives: []
   # Space to use on each drive. 0 uses a whole device or half of a directory's free space, and never the system disk.
   capacityGiB: 0

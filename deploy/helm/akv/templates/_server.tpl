@@ -12,6 +12,23 @@
 akv-cache.{{ .Release.Namespace }}.{{ include "akv.name" . }}
 {{- end }}
 
+{{/*
+The deepest directory that contains every path of server.drives. The init container mounts this directory, and not
+each drive, because a missing or failed volume blocks a pod. If this directory is missing or has failed, no drive is
+usable, so the pod has to wait in any case. Devices count too, because they stay usable when a directory fails.
+*/}}
+{{- define "akv.server.commonDirectory" -}}
+{{- $common := first .Values.server.drives | clean }}
+{{- range $drive := .Values.server.drives }}
+{{- range splitList "/" $common }}
+{{- if not (hasPrefix (printf "%s/" $common) (printf "%s/" (clean $drive))) }}
+{{- $common = dir $common }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- $common }}
+{{- end }}
+
 {{- define "akv.server.resources" -}}
 {{- $server := .Values.server }}
 {{- $capacityGiB := mul (len ($server.drives | default list)) ($server.capacityGiB | default 4096) }}

@@ -25,6 +25,7 @@ spec:
 {{- $port := int .Values.gateway.control.port }}
 {{- /* The list of drives and the record of cleared namespaces must survive a reboot, as the blocks do. */}}
 {{- $statePath := printf "/var/lib/akv-node/%s/%s" .Release.Namespace (include "akv.name" .) }}
+{{- $runtimePath := include "akv.gateway.hostPath" . }}
 {{- $drives := list }}
 {{- $driveMounts := list }}
 {{- range $index, $path := $server.drives }}
@@ -61,7 +62,7 @@ spec:
       command: [python, -m, akv.server.prepare_node]
       args:
         - --root=/node
-        - --runtime={{ include "akv.gateway.hostPath" . }}
+        - --runtime={{ $runtimePath }}
         - --state={{ $statePath }}
         - --owner={{ int64 $security.runAsUser }}
         {{- if or $server.capacityGiB (contains "--capacity" (toJson $server.extraArgs)) }}
@@ -77,7 +78,17 @@ spec:
         {{- $root := dict "runAsUser" 0 "runAsNonRoot" false "capabilities" $capabilities }}
         {{- mergeOverwrite (deepCopy $server.securityContext) $root | toYaml | nindent 8 }}
       volumeMounts:
-        - {name: akv-node, mountPath: /node, mountPropagation: HostToContainer}
+        {{- if $driveMounts }}
+        - name: akv-drives
+          mountPath: {{ printf "/node%s" (include "akv.server.commonDirectory" .) | clean | quote }}
+          mountPropagation: HostToContainer
+        - {name: akv-system-disk, mountPath: /node/etc/hosts, readOnly: true}
+        {{- end }}
+        - {name: akv-node-state, mountPath: /node{{ $statePath }}}
+        - {name: akv-node-runtime, mountPath: /node{{ $runtimePath }}}
+        # Other containers mount these two folders. As mount points, they cannot be replaced with links.
+        - {name: akv-state, mountPath: /node{{ $statePath }}/state}
+        - {name: akv-socket, mountPath: /node{{ $runtimePath }}/socket}
   containers:
     - name: akv
       {{- include "akv.container" (list . $server.image) | nindent 6 }}
@@ -154,9 +165,22 @@ spec:
     {{- include "akv.gateway.volumes" . | nindent 4 }}
     - name: akv-state
       hostPath: {path: {{ $statePath }}/state, type: DirectoryOrCreate}
-    # Only the init container mounts this volume. Any path below the root may be missing or have failed.
-    - name: akv-node
-      hostPath: {path: /, type: Directory}
+    - name: akv-node-state
+      hostPath: {path: {{ $statePath }}, type: DirectoryOrCreate}
+    - name: akv-node-runtime
+      hostPath: {path: {{ $runtimePath }}, type: DirectoryOrCreate}
+    {{- if $driveMounts }}
+    - name: akv-drives
+      hostPath:
+        path: {{ include "akv.server.commonDirectory" . | quote }}
+        {{- /* The kubelet checks a type before the user's init containers, which may create the directory. */}}
+        {{- if not $server.initContainers }}
+        type: Directory
+        {{- end }}
+    # The init container only compares this file's device number with those of the drives.
+    - name: akv-system-disk
+      hostPath: {path: /etc/hosts, type: File}
+    {{- end }}
     {{- if $server.share }}
     - name: akv-peers
       secret:
