@@ -35,7 +35,7 @@ def _check_path(path: CardPath) -> CardPath:
         raise ValueError("a peer cannot turn off the authentication of its card")
     # The gateway would resolve a name or an IPv6 zone on its own host.
     if "%" in path.traddr or ip_address(path.traddr).is_unspecified:
-        raise ValueError("the address is not that of another host")
+        raise ValueError("the address is a wildcard, or has an IPv6 zone")
     return path
 
 
@@ -73,7 +73,7 @@ class Inquiry(BaseModel, frozen=True):
 class PeerCard(BaseModel, frozen=True):
     serial: Serial
     nqn: Nqn
-    paths: Annotated[frozenset[_Path], Field(min_length=1, max_length=MAX_PATHS)]
+    paths: Annotated[frozenset[_Path], Field(min_length=1, max_length=MAX_PATHS, fail_fast=True)]
 
 
 class Versioned(BaseModel, frozen=True):
@@ -100,8 +100,8 @@ class Answer(Versioned, frozen=True, allow_inf_nan=False):
 
     instance: _Text
     host: _Text
-    addresses: Annotated[frozenset[_Text], Field(max_length=MAX_ADDRESSES)] = frozenset()
-    cards: Annotated[tuple[PeerCard, ...], Field(max_length=MAX_CARD_LIMIT)]
+    addresses: Annotated[frozenset[_Text], Field(max_length=MAX_ADDRESSES, fail_fast=True)] = frozenset()
+    cards: Annotated[tuple[PeerCard, ...], Field(max_length=MAX_CARD_LIMIT, fail_fast=True)]
     lists_caller: bool = True
     clears_digest: _Text
     clears: _Clears = {}

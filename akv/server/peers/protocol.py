@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Callable
 from http import HTTPStatus
+from itertools import islice
 
 import aiohttp
 from pydantic import ValidationError
 
-from akv.server.peers.messages import Answer, Failure, Inquiry, Versioned
+from akv.server.peers.messages import MAX_CLEARS, Answer, Failure, Inquiry, Versioned
 from akv.server.peers.secret import PeerSecret
 from controlplane.base.addresses import HostPort, canonical_address
 from controlplane.base.compatibility import refusal_between
@@ -23,6 +25,10 @@ SIGNATURE_HEADER = "akv-signature"
 REQUEST_SECONDS = 5.0
 # The limit leaves room for `MAX_CLEARS` clears, even if JSON must escape every character of their names.
 MAX_ANSWER_BYTES = 12 << 20
+# Parsing needs time and memory for each JSON value, and pydantic checks a length only afterwards. The pattern
+# matches a string, or a character that introduces a value. One clear has five such tokens.
+_JSON_TOKEN = re.compile(rb'"(?:[^"\\]++|\\.)*+"?|[,\[{]', re.DOTALL)
+_MAX_TOKENS = 6 * MAX_CLEARS
 _INQUIRY_CONTEXT = "inquiry"
 
 _WRONG_SECRET = Failure(
@@ -123,18 +129,29 @@ async def _exchange(inquiry: Inquiry, secret: PeerSecret) -> Answer | Failure:
 
 def read_answer(body: bytes) -> Answer | Failure:
     """Parse an answer whose signature is valid."""
+    if any(islice(_JSON_TOKEN.finditer(body), _MAX_TOKENS, None)):
+        return _invalid("it has too many values")
     try:
         release = Versioned.model_validate_json(body).release
         if refusal := refusal_between(("this server", package_version()), ("the peer", release)):
             return Failure("peer-incompatible", refusal, "see docs/operate/upgrade.md")
         return Answer.model_validate_json(body)
     except ValidationError as error:
-        first = error.errors(include_input=False)[0]
-        # Print only the first part of the location, because the peer chooses the dictionaries' keys.
-        field = first["loc"][0] if first["loc"] else "answer"
-        cause = first["msg"].removeprefix("Value error, ")
-        return Failure(
-            "peer-invalid",
-            f"the peer's answer is ignored, because it is invalid ({field}: {cause!a:.200})",
-            "stop that server, and install the same release as on the others",
-        )
+        return _invalid(describe_error(error))
+
+
+def describe_error(error: ValidationError) -> str:
+    """Return the first problem of a message, in a form that is safe to print."""
+    first = error.errors(include_url=False, include_context=False, include_input=False)[0]
+    # Print only the first part of the location, because the peer chooses the dictionaries' keys.
+    field = first["loc"][0] if first["loc"] else "answer"
+    cause = first["msg"].removeprefix("Value error, ")
+    return f"{field}: {cause!a:.200}"
+
+
+def _invalid(cause: str) -> Failure:
+    return Failure(
+        "peer-invalid",
+        f"the peer's answer is ignored, because it is invalid ({cause})",
+        "stop that server, and install the same release as on the others",
+    )

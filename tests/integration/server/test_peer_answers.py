@@ -131,6 +131,8 @@ def test_no_answer_stops_the_server_displaces_its_card_or_changes_its_settings(b
         {"clears": {"a": [1.0, NONCE * 2]}},
         {"clears": {str(number): [1.0, NONCE] for number in range(20_000)}},
         {"addresses": list(map(str, range(1000)))},
+        {"addresses": ["a"] * 1_000_000},
+        {"unknown": [0] * 1_000_000},
     ],
 )
 def test_an_invalid_answer_is_ignored_with_an_alarm(changes: dict[str, Any]) -> None:
