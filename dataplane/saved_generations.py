@@ -12,9 +12,9 @@ from controlplane.base.files import write_atomically
 from controlplane.base.namespaces import Clear
 
 GENERATIONS_FILE = "namespace_generations"
-# This marker exists while GENERATIONS_FILE contains clears that no cluster has recorded. If GENERATIONS_FILE
-# is damaged, the marker shows whether clears were lost. The marker is empty, so it cannot be corrupted
-# itself.
+# This marker exists while GENERATIONS_FILE contains clears that no cluster has recorded, or the epoch that
+# has replaced such clears. If GENERATIONS_FILE is damaged, the marker shows whether clears were lost. The
+# marker is empty, so it cannot be corrupted itself.
 LOCAL_CLEARS_FILE = "has_local_clears"
 
 

@@ -20,9 +20,9 @@ from akv.server.endpoint import Endpoint
 from akv.server.errors import ServerError
 from akv.server.gateway import Gateway
 from akv.server.log import configure_log
-from akv.server.modes import Mode
+from akv.server.modes import ClusterMember, Mode
 from akv.server.peers.discovery import Discovery
-from akv.server.peers.joining import prepare_clears
+from akv.server.peers.joining import StartingClears
 from akv.server.peers.reads import PeerReads
 from akv.server.settings import SettingsSource
 from akv.server.validation import Baseline, host_defaults, require_runnable
@@ -86,13 +86,13 @@ class Server:
     Attributes:
         gateway: None until `configure` is called, and while the mode runs no gateway.
         discovery: None unless the server has peers.
-        given_up_clears: The clears that the server gave up at its start in order to join its peers, or None.
+        clears: The changes to the saved clears, which the caller must save before it starts a process.
         peer_reads: The bytes that clients have read from each peer.
         reload_error: The reason why the latest reload was refused, or None.
         gateway_grace: Until this deadline, the gateway is expected to be starting.
 
     Raises:
-        ServerError: The cgroup's memory limit is too low for the processes.
+        ServerError: The cgroup's memory limit is too low for the processes, or a card's address is unusable.
         OSError: A file cannot be written.
     """
 
@@ -104,7 +104,8 @@ class Server:
         self._min_memory = {spec: min_memory(spec) for spec in cards}
         self.budget = self._plan_budget()
         self.mode.prepare()
-        self._card_epoch, self.given_up_clears = prepare_clears(self.paths.work, self.mode.peers)
+        in_cluster = isinstance(self.mode, ClusterMember)
+        self.clears = StartingClears(self.paths.work, self.mode.peers, in_cluster=in_cluster)
         self._reservations = ExitStack()
         self._control_port = self._reserve_port()
         self._dataplane_port = self._reserve_port()
@@ -205,7 +206,7 @@ class Server:
             f"--dwpd={self.options.dwpd}",
             f"--dwpd-share={disk_share(spec, list(self._min_memory))}",
             f"--drive-wait-s={self.options.drive_wait}",
-            f"--epoch={self._card_epoch}",
+            f"--epoch={self.clears.card_epoch}",
             f"--index-memory={index_memory}",
         ]
         if self.budget.card_spare_memory is not None:

@@ -62,6 +62,7 @@ async def serve(cards: Mapping[CardSpec, DriveAccess], options: ServerOptions, a
         if server.discovery:
             stack.push_async_callback(server.discovery.listeners.close)
             await server.discovery.listeners.open(path.traddr for path in server.listen_addresses(PEER_PORT))
+        server.clears.save()  # This may empty the cards, so it follows the checks that can refuse the start.
         tasks = _start(stack, (card.keep_running() for card in server.cards))
         tasks += _start(stack, [_run_gateway(server, reload)])
         if server.mode.serves_api and (gateway := server.gateway):

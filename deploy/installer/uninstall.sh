@@ -1,9 +1,9 @@
 # shellcheck shell=bash
 # The part of install-awide-cluster.sh that removes akv from a host.
 
-# The files in which dataplane/saved_generations.py records clears. Without them, cleared blocks would
-# become visible again.
-readonly clear_files=(has_local_clears namespace_generations)
+# The files in which the server records its clears, and with whom it shares them. Without them, cleared blocks
+# would become visible again.
+readonly clear_files=(has_local_clears has_met_peers has_served_cluster namespace_generations)
 
 # copy_state TARGET NAME...: copies each existing file NAME from $server_dir, reading it as the directory's
 # owner.

@@ -61,8 +61,8 @@ def announce(server: Server, snapshot: Snapshot) -> None:
         last_port = max((int(card.addresses[0].trsvcid) for card in server.cards), default=None)
         ports = f"ports {PEER_PORT}-{last_port}" if last_port else f"port {PEER_PORT}"
         print(f"Peers:   {', '.join(server.mode.peers.names)} (they must reach this server's TCP {ports})")
-    if server.given_up_clears:
-        print(f"Note:    {server.given_up_clears.text}; {REPEAT_ADVICE}")
+    if server.clears.given_up:
+        print(f"Note:    {server.clears.given_up.text}; {REPEAT_ADVICE}")
     if server.endpoint.address:
         print(f"Metrics: http://{server.endpoint.address}/metrics")
     problems = snapshot.gateway.problems if snapshot.gateway else {}

@@ -81,8 +81,8 @@ def _check_card(serial: str, stats: Mapping[str, Any], errors: int) -> Finding:
 
 
 def _check_clears(server: Server) -> Iterator[Finding]:
-    if server.given_up_clears is not None:
-        yield warning("clears-given-up", f"at its start, {server.given_up_clears.text}", REPEAT_ADVICE)
+    if server.clears.given_up is not None:
+        yield warning("clears-given-up", f"at its start, {server.clears.given_up.text}", REPEAT_ADVICE)
     table = server.discovery.clears if server.discovery else None
     if table is not None and len(table.clears) >= COMMON_CLEARS:
         text = f"{len(table.clears):,} namespaces are cleared, so further clears reach the peers more slowly"

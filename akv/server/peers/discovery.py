@@ -13,15 +13,17 @@ from itertools import chain, islice
 from pathlib import Path
 
 import psutil
+from pydantic import ValidationError
 
 from akv.server.card import Card
+from akv.server.errors import ServerError
 from akv.server.gateway import Gateway
 from akv.server.peers.callers import UnlistedCallers
 from akv.server.peers.clears import clears_digest, own_clears, relayed_clears, select_clears
 from akv.server.peers.listeners import Listeners
 from akv.server.peers.messages import MAX_ADDRESSES, Answer, Failure, Inquiry, PeerCard
 from akv.server.peers.names import POLL_SECONDS, PeerNames
-from akv.server.peers.protocol import ask, inquiry_handler
+from akv.server.peers.protocol import ask, describe_error, inquiry_handler
 from akv.server.peers.secret import PeerSecret
 from akv.server.peers.table import Peer, peer_devices, update_peers
 from controlplane.base.backoff import Backoff
@@ -58,6 +60,9 @@ class Discovery:
         clears: This server's clears, or None until the dataplane has answered.
         unlisted: The servers that use this server's cards, but are not its peers.
         listeners: The sockets at which this server answers. The caller must open and close them.
+
+    Raises:
+        ServerError: The peers would refuse the addresses of `cards`.
     """
 
     def __init__(self, settings: PeerSettings, cards: Sequence[Card], state_dir: Path) -> None:
@@ -73,6 +78,13 @@ class Discovery:
         self._addresses = _interface_addresses()
         self._asked: set[str] = set()
         self._clears_digest = ""
+        try:
+            self._answer_at(_OWN_NAME_ADDRESS)
+        except ValidationError as error:
+            raise ServerError(
+                f"the peers would refuse this server's cards ({describe_error(error)}); pass fewer or other "
+                "values of --card-address"
+            ) from None
 
     async def run(self, gateway: Gateway) -> None:
         """Follow the peers until cancelled."""
@@ -185,23 +197,25 @@ class Discovery:
         instances = (peer.answer.instance for peer in self.peers if peer.answer)
         now = time.monotonic()
         self.unlisted.record(caller, inquiry, {self._instance, *instances, *self.names.members}, now)
+        changes: dict[str, object] = {"lists_caller": caller not in self.unlisted.hosts(now)}
+        if inquiry.clears_digest != self._clears_digest:
+            changes["clears"] = own_clears(self.clears)
+            changes["relayed_clears"] = relayed_clears(self.clears)
+        return self._answer_at(inquiry.address).model_copy(update=changes)
+
+    def _answer_at(self, address: str) -> Answer:
+        """Return the answer, without clears, for a caller that reaches this server at `address`."""
         cards = (
-            PeerCard(
-                serial=card.serial, nqn=card.spec.nqn, paths=frozenset(card.addresses_at(inquiry.address))
-            )
+            PeerCard(serial=card.serial, nqn=card.spec.nqn, paths=frozenset(card.addresses_at(address)))
             for card in self._cards
         )
-        has_same_clears = inquiry.clears_digest == self._clears_digest
         return Answer(
             release=package_version(),
             instance=self._instance,
             host=socket.gethostname(),
             addresses=self._addresses,
             cards=tuple(cards),
-            lists_caller=caller not in self.unlisted.hosts(now),
             clears_digest=self._clears_digest,
-            clears={} if has_same_clears else own_clears(self.clears),
-            relayed_clears={} if has_same_clears else relayed_clears(self.clears),
         )
 
 

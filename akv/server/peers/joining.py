@@ -8,11 +8,14 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from akv.server.peers.discovery import MET_PEERS_FILE, PeerSettings
+from controlplane.base.files import write_atomically
 from controlplane.base.logging import get_logger
 from dataplane.saved_generations import GenerationsFile, PeerGroup, SavedGenerations
 
 log = get_logger("peers")
 
+# This marker exists once the cards have served a cluster, whose clears only the cluster's gateways know.
+SERVED_CLUSTER_FILE = "has_served_cluster"
 _MAX_NAMED = 8
 REPEAT_ADVICE = (
     "the peers may hold equal blocks; to remove those, repeat the clear with `akv namespace clear`"
@@ -35,31 +38,71 @@ class GivenUpClears:
     def text(self) -> str:
         if self.were_damaged:
             return "this server emptied its cards, because its saved clears were damaged"
-        names = ", ".join(self.namespaces[:_MAX_NAMED]) or "namespaces"
+        if not self.namespaces:
+            return "this server emptied its cards, because they may hold blocks that a cluster has cleared"
+        names = ", ".join(self.namespaces[:_MAX_NAMED])
         if len(self.namespaces) > _MAX_NAMED:
             names += f" and {len(self.namespaces) - _MAX_NAMED} more"
         return f"this server emptied its cards, because it had cleared {names} without its present peers"
 
 
-def prepare_clears(state_dir: Path, peers: PeerSettings | None) -> tuple[int, GivenUpClears | None]:
-    """Adapt the saved clears to the server's peers, or to their absence. The dataplane must not be running.
+class StartingClears:
+    """Adapts the saved clears to the server's peers, or to their absence. Nothing changes until `save`.
 
-    The clears and the cards' epoch change in one write, so no crash can leave cleared blocks readable.
-
-    Returns:
-        The `--epoch` of the server's cards, and the clears that the server has given up just now, if any.
-
-    Raises:
-        OSError: The clears cannot be saved.
+    Attributes:
+        given_up: The clears that the server gives up at this start, or None.
     """
-    file = GenerationsFile(state_dir)
-    saved, _ = file.read()
-    state, given_up = _join(saved, peers, state_dir / MET_PEERS_FILE) if peers else (_leave(saved), None)
-    if state != saved:
-        file.write(state)
-    if given_up:
-        log.warning("Clears given up", reason=given_up.text, fix=REPEAT_ADVICE)
-    return state.card_epoch, given_up
+
+    def __init__(self, state_dir: Path, peers: PeerSettings | None, *, in_cluster: bool = False) -> None:
+        self._file = GenerationsFile(state_dir)
+        self._met_peers = state_dir / MET_PEERS_FILE
+        self._served_cluster = state_dir / SERVED_CLUSTER_FILE
+        self._in_cluster = in_cluster
+        self._saved, _ = self._file.read()
+        self._obsolete: list[Path] = []
+        self.given_up: GivenUpClears | None = None
+        self._state = self._join(peers) if peers else _leave(self._saved)
+
+    @property
+    def card_epoch(self) -> int:
+        """The `--epoch` of the server's cards."""
+        return self._state.card_epoch
+
+    def save(self) -> None:
+        """Save the changes, before the cards and the dataplane start.
+
+        The clears and the cards' epoch change in one write, so no crash can leave cleared blocks readable.
+
+        Raises:
+            OSError: A file cannot be written.
+        """
+        if self._state != self._saved:
+            self._file.write(self._state)
+        for marker in self._obsolete:
+            marker.unlink(missing_ok=True)
+        if self._in_cluster and not self._served_cluster.exists():
+            write_atomically(self._served_cluster, "", 0o600)
+        if self.given_up:
+            log.warning("Clears given up", reason=self.given_up.text, fix=REPEAT_ADVICE)
+
+    def _join(self, peers: PeerSettings) -> SavedGenerations:
+        saved = self._saved
+        group = PeerGroup(secret_id=peers.secret.identifier(), names=frozenset(peers.names))
+        kept = {}
+        if saved.group and _is_same_group(saved.group, group, has_met_peers=self._met_peers.exists()):
+            kept = saved.clears if saved.group.left_with is None else saved.group.left_with
+        else:
+            self._obsolete.append(self._met_peers)
+        self._obsolete.append(self._served_cluster)
+        private = {name for name, _ in saved.clears.items() ^ kept.items()} | saved.namespaces.keys()
+        if private or saved.lost or saved.default_generation or self._served_cluster.exists():
+            self.given_up = GivenUpClears(sorted(private), were_damaged=saved.lost is not None)
+        return SavedGenerations(
+            clears=kept,
+            own=saved.own & kept.keys(),
+            group=group,
+            card_epoch=secrets.randbits(63) if self.given_up else saved.card_epoch,
+        )
 
 
 def _leave(saved: SavedGenerations) -> SavedGenerations:
@@ -67,28 +110,6 @@ def _leave(saved: SavedGenerations) -> SavedGenerations:
         return saved
     group = saved.group.model_copy(update={"left_with": saved.clears})
     return saved.model_copy(update={"group": group})
-
-
-def _join(
-    saved: SavedGenerations, peers: PeerSettings, met_peers: Path
-) -> tuple[SavedGenerations, GivenUpClears | None]:
-    group = PeerGroup(secret_id=peers.secret.identifier(), names=frozenset(peers.names))
-    kept = {}
-    if saved.group is not None and _is_same_group(saved.group, group, has_met_peers=met_peers.exists()):
-        kept = saved.clears if saved.group.left_with is None else saved.group.left_with
-    else:
-        met_peers.unlink(missing_ok=True)
-    private = {name for name, _ in saved.clears.items() ^ kept.items()} | saved.namespaces.keys()
-    given_up = None
-    if private or saved.default_generation or saved.lost:
-        given_up = GivenUpClears(sorted(private), were_damaged=saved.lost is not None)
-    state = SavedGenerations(
-        clears=kept,
-        own=saved.own & kept.keys(),
-        group=group,
-        card_epoch=secrets.randbits(63) if given_up else saved.card_epoch,
-    )
-    return state, given_up
 
 
 def _is_same_group(before: PeerGroup, now: PeerGroup, *, has_met_peers: bool) -> bool:

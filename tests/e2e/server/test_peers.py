@@ -15,7 +15,7 @@ from tests.support.addresses import LoopbackNet
 from tests.support.akv_command import START_TIMEOUT
 from tests.support.guide import follow_guide, open_terminal
 from tests.support.peers import NAMESPACE, Chat, PeerServer, new_secret, peer_group
-from tests.support.procs import wait_until
+from tests.support.procs import Program, python_module, wait_until
 from tests.support.stand_in_engine import install_stand_in
 
 pytestmark = [pytest.mark.root, pytest.mark.unavailable(namespace_skip_reason())]
@@ -195,6 +195,12 @@ def test_cards_may_listen_on_another_network_than_the_names(short_path: Path) ->
     fast = LoopbackNet.pick()
     with peer_group(short_path, 2) as group:
         first, second = group.servers
+        too_many = [f"--card-address={fast.host(number)}" for number in range(1, 18)]
+        command = python_module("akv.cli", "serve", "--dir", first.directory, *group.options, CAPACITY)
+        with Program(first.host.command([*command, *too_many])) as refused:
+            assert refused.wait_exit(START_TIMEOUT) == 2
+        assert "--card-address" in refused.lines[-1]
+
         for number, server in enumerate(group.servers, start=1):
             address = ["ip", "address", "add", f"{fast.host(number)}/24", "dev", "eth0", "scope", "global"]
             subprocess.run(server.host.command(address), check=True, timeout=START_TIMEOUT)

@@ -18,9 +18,9 @@ from akv.server.peers.clears import (
     select_clears,
 )
 from akv.server.peers.discovery import MET_PEERS_FILE, PeerSettings
-from akv.server.peers.joining import prepare_clears
+from akv.server.peers.joining import GivenUpClears, StartingClears
 from akv.server.peers.messages import MAX_CLEARS, Answer
-from akv.server.peers.protocol import MAX_ANSWER_BYTES
+from akv.server.peers.protocol import MAX_ANSWER_BYTES, read_answer
 from akv.server.peers.secret import PeerSecret
 from controlplane.base.namespaces import MAX_NAME_BYTES, Clear, ClearTable
 from dataplane.saved_generations import GenerationsFile
@@ -82,11 +82,19 @@ def test_the_largest_table_fits_into_an_answer() -> None:
     suffixes = itertools.product("\x01\x02\x03\x04", repeat=7)
     names = ("".join(suffix).rjust(MAX_NAME_BYTES, "\x01") for suffix in suffixes)
     clears = dict.fromkeys(itertools.islice(names, MAX_CLEARS), Clear(-1.2345678901234567e-100, CLEAR.nonce))
-    assert len(answer(clears).model_dump_json()) < MAX_ANSWER_BYTES - (1 << 20)
+    body = answer(clears).model_dump_json().encode()
+    assert len(body) < MAX_ANSWER_BYTES - (1 << 20)
+    assert isinstance(read_answer(body), Answer)
 
 
 def peers(secret: str = "s", names: str = "ab") -> PeerSettings:
     return PeerSettings(list(names), PeerSecret(secret.encode() * 32))
+
+
+def start(directory: Path, settings: PeerSettings | None) -> tuple[int, GivenUpClears | None]:
+    clears = StartingClears(directory, settings)
+    clears.save()
+    return clears.card_epoch, clears.given_up
 
 
 def change(directory: Path, **fields: object) -> None:
@@ -112,28 +120,28 @@ def saved_clears(directory: Path) -> dict[str, Clear]:
 def test_a_server_keeps_its_clears_unless_it_moves_to_another_group(
     tmp_path: Path, settings: PeerSettings, has_met_peers: bool, keeps_clears: bool
 ) -> None:
-    assert prepare_clears(tmp_path, peers()) == (0, None)
+    assert start(tmp_path, peers()) == (0, None)
     if has_met_peers:
         (tmp_path / MET_PEERS_FILE).touch()
     change(tmp_path, clears={"a": CLEAR})
-    assert prepare_clears(tmp_path, None) == (0, None)
-    epoch, given_up = prepare_clears(tmp_path, settings)
+    assert start(tmp_path, None) == (0, None)
+    epoch, given_up = start(tmp_path, settings)
     assert (epoch == 0, given_up is None, bool(saved_clears(tmp_path))) == (keeps_clears,) * 3
 
 
 def test_a_returning_server_gives_up_only_the_clears_that_it_made_alone(tmp_path: Path) -> None:
-    prepare_clears(tmp_path, peers())
+    start(tmp_path, peers())
     shared = {"kept": CLEAR, "repeated": CLEAR}
     change(tmp_path, clears=shared)
-    prepare_clears(tmp_path, None)
+    start(tmp_path, None)
     change(tmp_path, clears=shared | {"repeated": LATER, "new": LATER})
-    prepare_clears(tmp_path, None)
+    start(tmp_path, None)
 
-    epoch, given_up = prepare_clears(tmp_path, peers())
+    epoch, given_up = start(tmp_path, peers())
     assert given_up is not None
     assert given_up.namespaces == ["new", "repeated"]
     assert saved_clears(tmp_path) == shared
-    assert prepare_clears(tmp_path, None) == prepare_clears(tmp_path, peers()) == (epoch, None)
+    assert start(tmp_path, None) == start(tmp_path, peers()) == (epoch, None)
     assert epoch != 0
 
 
@@ -145,9 +153,17 @@ def test_a_former_cluster_member_gives_up_the_clusters_clears(
     tmp_path: Path, fields: dict[str, object], is_emptied: bool
 ) -> None:
     change(tmp_path, cluster_uuid="one", **fields)
-    assert (prepare_clears(tmp_path, peers())[0] != 0) == is_emptied
+    assert (start(tmp_path, peers())[0] != 0) == is_emptied
     saved, _ = GenerationsFile(tmp_path).read()
     assert (saved.cluster_uuid, saved.shared_generation("a")) == ("", "")
+
+
+def test_cards_that_have_served_a_cluster_are_emptied_once(tmp_path: Path) -> None:
+    StartingClears(tmp_path, None, in_cluster=True).save()
+    assert StartingClears(tmp_path, peers()).given_up  # A start that is refused changes nothing.
+    epoch, given_up = start(tmp_path, peers())
+    assert given_up
+    assert start(tmp_path, peers()) == (epoch, None)
 
 
 @pytest.mark.parametrize("content", [b"damaged", None])
@@ -159,7 +175,7 @@ def test_each_loss_of_the_clears_empties_the_cards(tmp_path: Path, content: byte
         file.unlink()
         if content is not None:
             file.write_bytes(content)
-        epoch, given_up = prepare_clears(tmp_path, peers())
+        epoch, given_up = start(tmp_path, peers())
         assert given_up is not None
         assert given_up.were_damaged
         epochs.add(epoch)
