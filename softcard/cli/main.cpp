@@ -54,6 +54,7 @@ struct ServeArguments {
   std::chrono::seconds::rep drive_wait_s{kDefaultDriveWait.count()};
   bool reuse_drives{false};
   std::uint64_t epoch{0};
+  std::string watermark_file;
   bool direct{false};
   bool print_min_memory{false};
   double dwpd{kDefaultDwpd};
@@ -126,6 +127,10 @@ void add_drive_options(CLI::App& serve, ServeArguments& arguments) {
   serve.add_option("--epoch", arguments.epoch, "Start empty unless the previous run had the same number")
       ->needs(file)
       ->capture_default_str();
+  serve
+      .add_option("--watermark-file", arguments.watermark_file,
+                  "Start empty if the number in this file is lower than during the previous run")
+      ->needs(file);
   serve.add_flag("--direct", arguments.direct, "Bypass the page cache (O_DIRECT); requires --file");
   serve
       .add_option("--dwpd", arguments.dwpd,
@@ -361,6 +366,7 @@ void apply_drive_options(const ServeArguments& arguments, CardConfig& card) {
   card.drive_wait = std::chrono::seconds(arguments.drive_wait_s);
   card.reuse_drives = arguments.reuse_drives;
   card.epoch = arguments.epoch;
+  card.watermark_file = arguments.watermark_file;
   if (arguments.direct && card.files.empty()) throw std::invalid_argument("direct requires --file");
   card.direct = arguments.direct;
   const bool valid_dwpd = arguments.dwpd >= 0.01 && arguments.dwpd <= 100'000;  // CLI::Range accepts NaN

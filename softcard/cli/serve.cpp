@@ -8,6 +8,7 @@
 
 #include <algorithm>
 #include <chrono>
+#include <fstream>
 #include <functional>
 #include <memory>
 #include <nlohmann/json.hpp>
@@ -143,6 +144,13 @@ struct Storage {
   }
 };
 
+// A file that is missing or holds no number counts as 0.
+std::optional<std::uint64_t> read_watermark(const CardConfig& card) {
+  if (card.watermark_file.empty()) return std::nullopt;
+  std::uint64_t watermark = 0;
+  return std::ifstream(card.watermark_file) >> watermark ? watermark : 0;
+}
+
 CardFileSpec file_spec_of(const CardConfig& card, FaultInjector& faults) {
   return {.paths = card.files,
           .serial = card.serial,
@@ -154,7 +162,8 @@ CardFileSpec file_spec_of(const CardConfig& card, FaultInjector& faults) {
           .supplied = card.supplied,
           .drive_wait = card.drive_wait,
           .reuse_drives = card.reuse_drives,
-          .epoch = card.epoch};
+          .epoch = card.epoch,
+          .watermark = read_watermark(card)};
 }
 
 Storage open_storage(const CardConfig& card, const CardFileSpec& spec) {
@@ -326,7 +335,9 @@ void serve_card(const ServeOptions& options) {
   if (storage.file != nullptr) {
     const DriveSet& set = storage.file->drive_set();
     monitor.emplace(set, card.drive_wait,
-                    DriveMonitor::Actions{publish, std::bind_front(restart_without, std::cref(set), spec)});
+                    DriveMonitor::Actions{.report = publish,
+                                          .drop = std::bind_front(restart_without, std::cref(set), spec),
+                                          .watermark = [&] { return read_watermark(card).value_or(0); }});
   }
   log_ready(card, addresses.front(), *storage.store);
   reactor.run();

@@ -142,7 +142,8 @@ std::optional<std::string> reason_to_format(const Superblock& found, std::uint64
   if (found.version != kFileVersion)
     return "the format version changed" + from_to(found.version, kFileVersion);
   if (!is_intact(found)) return "the superblock is damaged";
-  if (found.epoch != spec.epoch) return "it may hold cleared blocks (its epoch has changed)";
+  if (found.epoch != spec.epoch) return "it may hold blocks whose clear was given up";
+  if (spec.watermark && found.watermark > *spec.watermark) return "it may hold blocks whose clear was lost";
   if (file_bytes < found.file_bytes())
     return "the file was truncated" + from_to(found.file_bytes(), file_bytes) + " bytes";
   if (spec.direct && found.align != kDirectAlign) return "the records are not aligned for --direct";

@@ -49,6 +49,9 @@ struct CardFileSpec {
   // The card keeps only values that it stored with the same epoch. A new epoch thus empties the card exactly
   // once, whenever its drives are available.
   std::uint64_t epoch{0};
+  // A number that rises with each clear of a namespace. A label with a higher number shows that the record of
+  // a clear was lost, so the card starts empty. Without a value, the label's number is ignored.
+  std::optional<std::uint64_t> watermark{};
   // Called repeatedly with the unavailable drives while the card waits for them, and with an empty list when
   // the wait is over. The callback may throw to abort the wait.
   std::function<void(const std::vector<DriveProblem>&)> on_waiting{};

@@ -465,6 +465,21 @@ void Drive::record_node() {
   write_label(label);
 }
 
+void Drive::raise_watermark(std::uint64_t watermark) {
+  if (watermark <= std::max(watermark_, layout_.watermark)) return;
+  const std::lock_guard lock(self_test_mutex_);
+  if (verify_label() != 0) return;
+  Superblock label = layout_;
+  label.position = static_cast<std::uint16_t>(position_);
+  label.watermark = watermark;
+  try {
+    write_label(label);
+  } catch (const std::system_error&) {
+    return;
+  }
+  watermark_ = watermark;
+}
+
 void Drive::end_lent_read(std::uint64_t bytes) noexcept {
   tracker_.end_lent(bytes != 0);
   count(FaultOp::file_read, bytes);

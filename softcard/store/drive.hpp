@@ -107,6 +107,9 @@ class Drive {
   // are visible only through the node on which they were taken. Therefore throws std::runtime_error if the
   // label specifies a different node that still has locks.
   void record_node();
+  // Writes `watermark` to the label, unless the label already has that number or a higher one. After a
+  // failure, which the self-test reports, the next call tries again.
+  void raise_watermark(std::uint64_t watermark);
   // Returns true from an I/O error until the label has been verified again.
   [[nodiscard]] bool is_label_in_doubt() const noexcept { return label_in_doubt_; }
   // Returns true from an I/O that failed with ENOSPC or EDQUOT until self_test() finds space again.
@@ -175,6 +178,7 @@ class Drive {
   std::mutex self_test_mutex_;        // two tests of one block would overwrite each other's pattern
   std::atomic<bool> suspect_{false};  // I/O has failed since is_down() last found the drive working
   std::atomic<bool> label_in_doubt_{false};
+  std::uint64_t watermark_{0};       // the latest number that raise_watermark() wrote
   std::atomic<int> space_error_{0};  // ENOSPC or EDQUOT while the drive is full
   std::uint64_t bytes_synced_{0};  // bytes_written_ at the self-test's last sync; guarded by self_test_mutex_
   std::atomic<std::uint64_t> bytes_read_{0};

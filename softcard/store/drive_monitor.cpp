@@ -54,9 +54,11 @@ void DriveMonitor::run_tests(const std::stop_token& stop, std::size_t position) 
     std::unique_lock lock(mutex_);
     const bool speed_test_due =
         changed_.wait_for(lock, stop, kRoundTime, [&] { return speed_test_.end != done.end; });
-    if (stop.stop_requested()) return;
     done = speed_test_;
     lock.unlock();
+    const bool is_last_round = stop.stop_requested();
+    drive.raise_watermark(actions_.watermark());
+    if (is_last_round) return;
     if (speed_test_due) {
       drive.run_speed_test(done.op, done.end);
       continue;

@@ -31,6 +31,8 @@ class DriveMonitor {
     // Called with the positions of the drives that the card must drop. The monitor reports nothing
     // afterwards.
     std::function<void(const std::vector<std::size_t>&)> drop;
+    // Returns the current value of CardFileSpec::watermark. Called by all test threads, also when they stop.
+    std::function<std::uint64_t()> watermark;
   };
 
   // `wait` is the time for which a drive may fail before it is dropped; see DriveSetHealth.

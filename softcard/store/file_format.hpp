@@ -82,8 +82,10 @@ struct Superblock {
   std::uint64_t drive_id{0};      // survives reformatting; if 0, the ID is salt + position
   // The leading bytes that the user gave to akv with `label --force`. Old data there is not foreign data.
   std::uint64_t forced_bytes{0};
-  std::uint64_t epoch{0};  // see CardFileSpec
-  std::uint8_t reserved[120]{};
+  // See CardFileSpec for `epoch` and `watermark`.
+  std::uint64_t epoch{0};
+  std::uint64_t watermark{0};
+  std::uint8_t reserved[112]{};
 
   [[nodiscard]] std::uint64_t total_capacity() const noexcept { return capacity * drives; }
   [[nodiscard]] Striping striping() const noexcept { return {stripe_bytes, drives}; }

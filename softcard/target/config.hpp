@@ -49,11 +49,12 @@ struct CardConfig {
   std::chrono::seconds drive_wait{kDefaultDriveWait};
   bool reuse_drives{false};
   std::uint64_t epoch{0};
-  bool direct{false};             // use O_DIRECT
-  std::uint16_t file_readers{8};  // reader threads per drive
-  std::uint64_t max_keys{0};      // file store only; 0 derives the limit from the capacity
-  double dwpd{kDefaultDwpd};      // rated drive writes per day; reported, but not enforced
-  double dwpd_share{1};           // the fraction of the disks' size that `dwpd` applies to
+  std::filesystem::path watermark_file;  // holds CardFileSpec::watermark; empty if there is none
+  bool direct{false};                    // use O_DIRECT
+  std::uint16_t file_readers{8};         // reader threads per drive
+  std::uint64_t max_keys{0};             // file store only; 0 derives the limit from the capacity
+  double dwpd{kDefaultDwpd};             // rated drive writes per day; reported, but not enforced
+  double dwpd_share{1};                  // the fraction of the disks' size that `dwpd` applies to
   std::chrono::seconds share_timeout{kDefaultShareTimeout};
   std::uint32_t max_value_bytes{kDefaultMaxValueBytes};
   std::uint16_t threads{1};                               // connection threads, including the main thread

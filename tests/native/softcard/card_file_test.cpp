@@ -154,8 +154,17 @@ TEST_P(ChangedCard, OtherFormatVersionEmptiesIt) {
 TEST_P(ChangedCard, AnotherEpochEmptiesIt) {
   for (const std::uint64_t epoch : {std::uint64_t{7}, std::uint64_t{0}}) {
     card.epoch = epoch;
-    expect_emptied("epoch");
+    expect_emptied("given up");
   }
+}
+
+TEST_P(ChangedCard, OnlyALowerWatermarkEmptiesIt) {
+  forge([](Superblock& block) { block.watermark = 7; });
+  expect_kept();
+  card.watermark = 7;
+  expect_kept();
+  card.watermark = 6;
+  expect_emptied("lost");
 }
 
 TEST_P(ChangedCard, TruncationEmptiesIt) {
