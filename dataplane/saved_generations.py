@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import secrets
+import time
+from contextlib import suppress
 from hashlib import blake2b
 from pathlib import Path
 
@@ -14,8 +16,11 @@ from controlplane.base.namespaces import Clear
 GENERATIONS_FILE = "namespace_generations"
 # This marker exists while GENERATIONS_FILE contains clears that no cluster has recorded, or the epoch that
 # has replaced such clears. If GENERATIONS_FILE is damaged, the marker shows whether clears were lost. The
-# marker is empty, so it cannot be corrupted itself.
+# marker holds the watermark, a number that rises with each write. A server's cards copy the number to their
+# drives, and so notice if both files are lost or are replaced with older copies.
 LOCAL_CLEARS_FILE = "has_local_clears"
+# The cards read the watermark as a 64-bit number.
+_MAX_WATERMARK_DIGITS = 18
 
 
 class LostClears(BaseModel, frozen=True):
@@ -109,9 +114,16 @@ class GenerationsFile:
         """Save `state` durably. Raises OSError if a file cannot be written."""
         write_atomically(self.path, _encode(state), 0o600)
         if state.has_local_clears:
-            write_atomically(self.marker, "", 0o600)
+            write_atomically(self.marker, str(self._next_watermark()), 0o600)
         else:
             self.marker.unlink(missing_ok=True)
+
+    def _next_watermark(self) -> int:
+        """Return the time in microseconds, or a higher number if the clock has been set back."""
+        previous = 0
+        with suppress(OSError, ValueError):
+            previous = int(self.marker.read_bytes()[:_MAX_WATERMARK_DIGITS])
+        return max(previous + 1, time.time_ns() // 1000)
 
 
 def _checksum(document: bytes) -> bytes:

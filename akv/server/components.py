@@ -206,8 +206,8 @@ class Server:
             f"--dwpd={self.options.dwpd}",
             f"--dwpd-share={disk_share(spec, list(self._min_memory))}",
             f"--drive-wait-s={self.options.drive_wait}",
-            f"--epoch={self.clears.card_epoch}",
             f"--index-memory={index_memory}",
+            *self.clears.card_options,
         ]
         if self.budget.card_spare_memory is not None:
             memory = self._min_memory[spec] + index_memory + self.budget.card_spare_memory

@@ -166,6 +166,8 @@ def _problems(server: Server, snapshot: Snapshot, *, has_plan: bool) -> dict[Chi
                 problems[process] = reason
         if server.mode.is_self_contained and not has_plan and not problems:
             problems[server.gateway.control] = "it is starting"
+        if server.discovery and not server.discovery.has_asked and not problems:
+            problems[server.gateway.dataplane] = "it is waiting for the peers' clears"
     return problems
 
 

@@ -9,7 +9,7 @@ from akv.server.health.peers import sharing_alarms
 from akv.server.health.snapshot import CardState, GatewayState, Snapshot
 from controlplane.cluster.status.alarms import gateway_alarms
 from controlplane.gateway.reporter import lasting_fault
-from controlplane.model.alarms import Alarm, drive_alarms
+from controlplane.model.alarms import SLOW, Alarm, drive_alarms
 
 NOT_CACHING = "no card is in service, so nothing is cached"
 LOG_REMEDY = "see the log of akv serve"
@@ -33,7 +33,8 @@ def list_alarms(snapshot: Snapshot) -> list[Alarm]:
     if snapshot.sharing is not None:
         alarms += sharing_alarms(snapshot.host, snapshot.sharing, snapshot.connections)
         own = {card.serial for card in snapshot.cards}
-        explained |= {card.serial for card in snapshot.connections if not card.active} - own
+        troubled = (card for card in snapshot.connections if not card.active or card.fault == SLOW)
+        explained |= {card.serial for card in troubled} - own
     if snapshot.gateway is not None:
         alarms += _gateway_alarms(snapshot.gateway, explained)
     if not snapshot.is_serving:

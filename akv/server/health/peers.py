@@ -9,12 +9,16 @@ from akv.server.peers.lookups import LATE_SECONDS
 from akv.server.peers.table import Peer
 from akv.v1.dataplane_pb2 import CardStatus
 from controlplane.base.nvme import MAX_CARD_LIMIT
-from controlplane.model.alarms import Alarm
+from controlplane.model.alarms import SLOW, Alarm
 
 _DUPLICATE_REMEDY = (
     "one server is a copy of the other; restart one of them with blank drives, and without its drives.json"
 )
 _UNLISTED_REMEDY = "give every server the same --peers, and restart the servers whose list changed"
+_REFUSED_REMEDY = (
+    "if the alarm lasts, stop the peer or the client there that clears so many namespaces; if it still "
+    "lasts, see docs/operate/tenants.md#free-the-records-of-old-clears"
+)
 _SLOW_REMEDY = (
     "check the peer's load and the network; until then, stop the peer, or lower lookup_timeout_ms here"
 )
@@ -59,17 +63,31 @@ def _peer_alarms(peer: Peer, connections: Sequence[CardStatus]) -> Iterator[Alar
         yield Alarm("warning", "peer-unlisted", peer.address, text, _UNLISTED_REMEDY)
     if peer.excess_clears:
         text = f"this server has refused {peer.excess_clears} of the peer's clears"
-        remedy = "stop the peer, or the client there that clears so many namespaces, and check its clock"
-        yield Alarm("warning", "clears-refused", peer.address, text, remedy)
-    if peer.answer is not None and any(history.is_slow for history in peer.lookups.values()):
+        yield Alarm("warning", "clears-refused", peer.address, text, _REFUSED_REMEDY)
+    yield from _card_alarms(peer, connections)
+
+
+def _card_alarms(peer: Peer, connections: Sequence[CardStatus]) -> Iterator[Alarm]:
+    serials = {card.serial for card in peer.cards}
+    cards = [card for card in connections if card.serial in serials]
+    host = peer.answer.host if peer.answer else peer.address
+    if any(history.is_slow for history in peer.lookups.values()):
         text = (
-            f"{peer.answer.host} takes more than {LATE_SECONDS * 1000:g} ms for most lookups, which can "
-            "also delay this server's own conversations"
+            f"{host} takes more than {LATE_SECONDS * 1000:g} ms for most lookups, which can also delay this "
+            "server's own conversations"
         )
         yield Alarm("warning", "peer-slow", peer.address, text, _SLOW_REMEDY)
-    serials = {card.serial for card in peer.cards}
-    for card in connections:
-        if card.serial in serials and card.fault and not card.active:
-            text = f"the gateway cannot use the peer's card at {card.path} ({card.fault})"
-            remedy = "run akv status on the peer; if the card is serving there, open the card's port"
-            yield Alarm("warning", "card-unreachable", card.serial, text, remedy)
+    elif any(card.active and card.fault == SLOW for card in cards):
+        text = f"a card of {host} is slow, which delays the conversations that only this card has"
+        yield Alarm("warning", "peer-slow", peer.address, text, "check the peer's drives, load and network")
+    for card in cards:
+        if card.fault and not card.active:
+            text = f"the gateway cannot use the card of {host} at {card.path} ({card.fault})"
+            yield Alarm("warning", "card-unreachable", card.serial, text, _unreachable_remedy(peer))
+
+
+def _unreachable_remedy(peer: Peer) -> str:
+    remedy = "run akv status on the peer; if the card is serving there, "
+    if any(path.traddr == peer.address for card in peer.cards for path in card.paths):
+        return remedy + "open the card's port"
+    return remedy + "give the peer a --card-address to which this server has a route, and open the port"

@@ -69,12 +69,12 @@ def select_clears(
 def _reserved_names(
     known: Mapping[str, Clear], answers: Collection[Answer], in_use: Collection[str]
 ) -> set[str]:
-    """Return the namespaces that may use the reserve: those in use, and one of each peer's own clears."""
+    """Return the namespaces that may use the reserve: those in use, and each peer's newest own clear."""
     names = set(in_use)
     for answer in answers:
         backlog = [name for name in answer.clears if name not in known]
         if len(backlog) <= MAX_BACKLOG:
-            names.update(backlog[:1])
+            names.update(backlog[-1:])
     return names
 
 

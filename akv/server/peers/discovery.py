@@ -19,7 +19,7 @@ from akv.server.card import Card
 from akv.server.errors import ServerError
 from akv.server.gateway import Gateway
 from akv.server.peers.callers import UnlistedCallers
-from akv.server.peers.clears import clears_digest, own_clears, relayed_clears, select_clears
+from akv.server.peers.clears import Selection, clears_digest, own_clears, relayed_clears, select_clears
 from akv.server.peers.listeners import Listeners
 from akv.server.peers.messages import MAX_ADDRESSES, Answer, Failure, Inquiry, PeerCard
 from akv.server.peers.names import POLL_SECONDS, PeerNames
@@ -28,18 +28,22 @@ from akv.server.peers.secret import PeerSecret
 from akv.server.peers.table import Peer, peer_devices, update_peers
 from controlplane.base.backoff import Backoff
 from controlplane.base.disk_errors import error_text
+from controlplane.base.files import write_atomically
 from controlplane.base.logging import get_logger
 from controlplane.base.namespaces import Clear, ClearTable
-from controlplane.base.tasks import take_event, until_first
+from controlplane.base.tasks import cancel_and_wait, take_event, until_first
 from controlplane.base.version import package_version
 from controlplane.gateway.dataplane import DataplaneError
+from dataplane.saved_generations import PeerGroup
 
 log = get_logger("peers")
 
 # Debian and Ubuntu map the host's own name to this address in /etc/hosts.
 _OWN_NAME_ADDRESS = "127.0.1.1"
 _FIRST_RETRY_SECONDS = 0.1
-# This marker exists once a peer has answered, which shows that the server has not been running alone.
+# After this time, a round adopts the clears that have arrived, although a dead peer delays the round's end.
+_PROMPT_ANSWER_SECONDS = 0.5
+# Holds the `PeerGroup` in which a peer last answered this server.
 MET_PEERS_FILE = "has_met_peers"
 
 
@@ -50,6 +54,10 @@ class PeerSettings:
     names: Sequence[str]
     secret: PeerSecret
 
+    @property
+    def group(self) -> PeerGroup:
+        return PeerGroup(secret_id=self.secret.identifier(), names=frozenset(self.names))
+
 
 class Discovery:
     """Asks every peer for its cards at intervals, and answers the same request from the peers.
@@ -58,6 +66,7 @@ class Discovery:
         names: The peers' names and addresses.
         peers: The other servers, as of the latest round of requests.
         clears: This server's clears, or None until the dataplane has answered.
+        has_asked: True once the server has the clears of the peers that answer promptly.
         unlisted: The servers that use this server's cards, but are not its peers.
         listeners: The sockets at which this server answers. The caller must open and close them.
 
@@ -69,9 +78,11 @@ class Discovery:
         self.names = PeerNames(settings.names, state_dir / "peers.json")
         self.peers: Sequence[Peer] = ()
         self.clears: ClearTable | None = None
+        self.has_asked = False
         self.unlisted = UnlistedCallers()
         self.listeners = Listeners(inquiry_handler(settings.secret, self._describe))
         self._met_peers = state_dir / MET_PEERS_FILE
+        self._unsaved_group: PeerGroup | None = settings.group
         self._secret = settings.secret
         self._cards = cards
         self._instance = secrets.token_hex(16)
@@ -134,31 +145,45 @@ class Discovery:
         members = self.names.members
         await self.listeners.follow(members)
         addresses = dict.fromkeys([*members, *(peer.address for peer in self.peers)])
-        requests = (self._ask(address, known, digest) for address in addresses)
-        outcomes = self._without_self(dict(zip(addresses, await asyncio.gather(*requests), strict=True)))
-        status = await gateway.client.get_status()
-        selection = select_clears(
-            known,
-            {address: outcome for address, outcome in outcomes.items() if isinstance(outcome, Answer)},
-            in_use=[namespace.name for namespace in status.namespace_states],
-            now=time.time(),
-        )
+        requests = {address: asyncio.create_task(self._ask(address, known, digest)) for address in addresses}
+        try:
+            if requests:
+                await asyncio.wait(requests.values(), timeout=_PROMPT_ANSWER_SECONDS)
+            arrived = {address: task.result() for address, task in requests.items() if task.done()}
+            if len(arrived) < len(requests):
+                await self._adopt(gateway, arrived)
+            outcomes = self._without_self({address: await task for address, task in requests.items()})
+        finally:
+            await cancel_and_wait(*requests.values())
         # Adopt a peer's clears before its cards. Otherwise, the gateway could read the peer's cleared blocks.
-        await self.merge_clears(gateway, selection.adopted)
+        selection = await self._adopt(gateway, outcomes)
         peers = update_peers(
             self.peers,
             outcomes,
             members=members,
             own_serials=[card.serial for card in self._cards],
-            connections=status.cards,
+            connections=(await gateway.client.get_status()).cards,
             refused_clears=selection.refused,
         )
         _log_changes(self.peers, peers)
-        if any(peer.answer for peer in peers) and not self._met_peers.exists():
-            with suppress(OSError):  # The next round tries again.
-                self._met_peers.touch()
         self.peers = peers
         self._asked = set(addresses)
+        if self._unsaved_group is not None and any(peer.answer for peer in peers):
+            with suppress(OSError):  # The next round tries again.
+                write_atomically(self._met_peers, self._unsaved_group.model_dump_json(), 0o600)
+                self._unsaved_group = None
+
+    async def _adopt(self, gateway: Gateway, outcomes: Mapping[str, Answer | Failure]) -> Selection:
+        status = await gateway.client.get_status()
+        selection = select_clears(
+            self.clears.clears if self.clears else {},
+            {address: outcome for address, outcome in outcomes.items() if isinstance(outcome, Answer)},
+            in_use=[namespace.name for namespace in status.namespace_states],
+            now=time.time(),
+        )
+        await self.merge_clears(gateway, selection.adopted)
+        self.has_asked = True
+        return selection
 
     async def _ask(self, address: str, known: Mapping[str, Clear], digest: str) -> Answer | Failure:
         """Ask one server. If it omits its clears because they equal `known`, fill them in."""

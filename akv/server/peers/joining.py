@@ -64,9 +64,12 @@ class StartingClears:
         self._state = self._join(peers) if peers else _leave(self._saved)
 
     @property
-    def card_epoch(self) -> int:
-        """The `--epoch` of the server's cards."""
-        return self._state.card_epoch
+    def card_options(self) -> list[str]:
+        """The options with which a card starts empty if it may hold blocks whose clear is gone."""
+        options = [f"--epoch={self._state.card_epoch}"]
+        if not self._in_cluster:  # In a cluster, the marker disappears whenever etcd has recorded all clears.
+            options.append(f"--watermark-file={self._file.marker}")
+        return options
 
     def save(self) -> None:
         """Save the changes, before the cards and the dataplane start.
@@ -87,9 +90,9 @@ class StartingClears:
 
     def _join(self, peers: PeerSettings) -> SavedGenerations:
         saved = self._saved
-        group = PeerGroup(secret_id=peers.secret.identifier(), names=frozenset(peers.names))
+        group = peers.group
         kept = {}
-        if saved.group and _is_same_group(saved.group, group, has_met_peers=self._met_peers.exists()):
+        if saved.group and self._is_same_group(saved.group, group):
             kept = saved.clears if saved.group.left_with is None else saved.group.left_with
         else:
             self._obsolete.append(self._met_peers)
@@ -104,15 +107,21 @@ class StartingClears:
             card_epoch=secrets.randbits(63) if self.given_up else saved.card_epoch,
         )
 
+    def _is_same_group(self, before: PeerGroup, now: PeerGroup) -> bool:
+        """Return True if the server stays in its group. A group may change either its secret or its names.
+
+        The comparison is with the settings under which a peer last answered, so that a move to another group
+        is also recognised if it takes two restarts.
+        """
+        try:
+            met = PeerGroup.model_validate_json(self._met_peers.read_bytes())
+        except (OSError, ValueError):
+            return now.secret_id == before.secret_id and now.names <= before.names
+        return now.secret_id == met.secret_id or now.names <= met.names
+
 
 def _leave(saved: SavedGenerations) -> SavedGenerations:
     if saved.group is None or saved.group.left_with is not None:
         return saved
     group = saved.group.model_copy(update={"left_with": saved.clears})
     return saved.model_copy(update={"group": group})
-
-
-def _is_same_group(before: PeerGroup, now: PeerGroup, *, has_met_peers: bool) -> bool:
-    """Return True if the server stays in its group. A group may change either its secret or its names."""
-    has_new_name = not now.names <= before.names
-    return not has_new_name or (has_met_peers and now.secret_id == before.secret_id)

@@ -13,7 +13,7 @@ LATE_SECONDS = 0.025
 _FIRST_LATE_BUCKET = LATENCY_BOUNDS.index(LATE_SECONDS) + 1
 # The lookups of this many rounds of requests count, which take about half a minute.
 _ROUNDS = 10
-_MIN_LATE_LOOKUPS = 5
+_MIN_LATE_LOOKUPS = 3
 
 
 class _Counts(NamedTuple):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 import signal
 import subprocess
 from collections.abc import Callable, Iterator
@@ -110,6 +111,37 @@ def test_damaged_clears_cost_only_their_server_its_blocks(short_path: Path) -> N
         damaged.wait_restored(stored_since)
 
 
+def test_drives_that_outlive_the_record_of_a_clear_start_empty(short_path: Path) -> None:
+    drive = short_path / "drive"
+    drive.mkdir()
+    with peer_group(short_path, 1) as group:
+        [server] = group.servers
+
+        def restart(*options: str, state: Path | None = None) -> None:
+            """Restart the server with a copy of `state`, or else with a new directory."""
+            server.stop()
+            shutil.rmtree(server.directory)
+            if state is not None:
+                shutil.copytree(state, server.directory / "server")
+            server.start(drive, CAPACITY, *options)
+
+        server.start(drive, CAPACITY)
+        never_cleared = server.store()
+        restart()
+        assert server.restore(never_cleared) == never_cleared.blocks
+
+        clear(server, "other")
+        old_copy = shutil.copytree(server.directory / "server", short_path / "old copy")
+        restart(state=old_copy)
+        assert server.restore(never_cleared) == never_cleared.blocks
+
+        for state in (old_copy, None):
+            cleared = server.store()
+            clear(server)
+            restart(*([] if state else group.options), state=state)
+            assert server.restore(cleared) == 0
+
+
 def test_a_clear_reaches_a_peer_that_was_down_through_another_peer(short_path: Path) -> None:
     with peer_group(short_path, 3) as group:
         first, second, absent = group.servers
@@ -124,9 +156,10 @@ def test_a_clear_reaches_a_peer_that_was_down_through_another_peer(short_path: P
 
         second.stop()
         second.start(*group.options, "--peers", "localhost")  # A longer list is still the same group.
+        group.network.isolate(first.host)  # A peer that never answers must not hold up the clear.
         absent.start(*group.options)
+        wait_until(lambda: absent.restore(cleared) == 0, "the clear", START_TIMEOUT)
         absent.wait_restored(shared)
-        assert absent.restore(cleared) == 0
         assert absent.restore(kept, "never cleared") == kept.blocks
 
 

@@ -98,6 +98,7 @@ PEER = Peer(
     ("peer", "fault", "expected"),
     [
         (PEER, "", []),
+        (PEER, "slow", ["peer-slow"]),
         (PEER, "connect-failed", ["card-unreachable"]),
         (replace(PEER, failure=Failure("wrong-secret", "", "")), "auth-failed", ["wrong-secret"]),
         (replace(PEER, excess_clears=100), "", ["clears-refused"]),
@@ -106,7 +107,8 @@ PEER = Peer(
     ],
 )
 def test_a_peer_has_one_alarm_for_each_cause(peer: Peer, fault: str, expected: list[str]) -> None:
-    cards = [CardStatus(serial="A", active=True), CardStatus(serial="P", active=not fault, fault=fault)]
+    is_active = fault in ("", "slow")
+    cards = [CardStatus(serial="A", active=True), CardStatus(serial="P", active=is_active, fault=fault)]
     state = replace(snapshot([SERVING], GatewayState(cards=cards)), sharing=SharingState([peer]))
     assert [alarm.name for alarm in list_alarms(state)] == expected
     assert [peer_state(peer, cards)] == (expected or ["connected"])

@@ -94,7 +94,7 @@ def peers(secret: str = "s", names: str = "ab") -> PeerSettings:
 def start(directory: Path, settings: PeerSettings | None) -> tuple[int, GivenUpClears | None]:
     clears = StartingClears(directory, settings)
     clears.save()
-    return clears.card_epoch, clears.given_up
+    return GenerationsFile(directory).read()[0].card_epoch, clears.given_up
 
 
 def change(directory: Path, **fields: object) -> None:
@@ -108,24 +108,27 @@ def saved_clears(directory: Path) -> dict[str, Clear]:
 
 
 @pytest.mark.parametrize(
-    ("settings", "has_met_peers", "keeps_clears"),
+    ("starts", "has_met_peers", "keeps_clears"),
     [
-        (peers(), False, True),
-        (peers("t", "a"), False, True),
-        (peers(names="cd"), True, True),
-        (peers(names="abc"), False, False),
-        (peers("t", "ac"), True, False),
+        ([peers()], False, True),
+        ([peers("t")], False, False),
+        ([peers(names="abc")], False, False),
+        ([peers("t", "a")], True, True),
+        ([peers(names="cd")], True, True),
+        ([peers("t", "cd")], True, False),
+        ([peers("t"), peers("t", "cd")], True, False),
+        ([peers(names="cd"), peers("t", "cd")], True, False),
     ],
 )
 def test_a_server_keeps_its_clears_unless_it_moves_to_another_group(
-    tmp_path: Path, settings: PeerSettings, has_met_peers: bool, keeps_clears: bool
+    tmp_path: Path, starts: list[PeerSettings], has_met_peers: bool, keeps_clears: bool
 ) -> None:
     assert start(tmp_path, peers()) == (0, None)
     if has_met_peers:
-        (tmp_path / MET_PEERS_FILE).touch()
+        (tmp_path / MET_PEERS_FILE).write_text(peers().group.model_dump_json())
     change(tmp_path, clears={"a": CLEAR})
     assert start(tmp_path, None) == (0, None)
-    epoch, given_up = start(tmp_path, settings)
+    *_, (epoch, given_up) = (start(tmp_path, settings) for settings in starts)
     assert (epoch == 0, given_up is None, bool(saved_clears(tmp_path))) == (keeps_clears,) * 3
 
 

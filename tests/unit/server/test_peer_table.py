@@ -117,7 +117,7 @@ def test_a_peer_is_blamed_for_its_own_and_for_newly_relayed_clears_that_are_refu
 @pytest.mark.parametrize(
     ("rounds", "is_slow"),
     [
-        ([(0, 4)], False),
+        ([(0, 2)], False),
         ([(10, 10)], False),
         ([(1, 5)], True),
         ([(1000, 0), *((1000, late) for late in range(1, 11))], True),
