@@ -7,6 +7,7 @@ import re
 import shutil
 import subprocess
 import sys
+import sysconfig
 import tomllib
 import venv
 from pathlib import Path
@@ -123,6 +124,8 @@ def test_akv_works_at_the_lower_bounds(tmp_path: Path) -> None:
     output_of(*install, "hypothesis", "numpy", "pytest", "pytest-asyncio", "pytest-timeout", "pytest-xdist")
     # Reuse this clone's build, with scripts that start the new environment's Python.
     (site / "akv.pth").write_text(f"{REPO_ROOT}\n{REPO_ROOT / 'integration'}\n")
+    [client_metadata] = Path(sysconfig.get_path("purelib")).glob("akv_client-*.dist-info")
+    shutil.copytree(client_metadata, site / client_metadata.name)
     for name in PROJECT["scripts"]:
         script = Path(shutil.copy(PROGRAMS / name, folder / "bin"))
         script.write_text(script.read_text().replace(str(PROGRAMS), str(python.parent)))
