@@ -16,9 +16,11 @@ from controlplane.base.namespaces import Clear
 GENERATIONS_FILE = "namespace_generations"
 # This marker exists while GENERATIONS_FILE contains clears that no cluster has recorded, or the epoch that
 # has replaced such clears. If GENERATIONS_FILE is damaged, the marker shows whether clears were lost. The
-# marker holds the watermark, a number that rises with each write. A server's cards copy the number to their
-# drives, and so notice if both files are lost or are replaced with older copies.
+# marker is empty, so it cannot be corrupted itself.
 LOCAL_CLEARS_FILE = "has_local_clears"
+# Holds a number that rises whenever such clears are saved. A server's cards copy the number to their drives,
+# and so notice if these files are lost or are replaced with older copies.
+WATERMARK_FILE = "clears_watermark"
 # The cards read the watermark as a 64-bit number.
 _MAX_WATERMARK_DIGITS = 18
 
@@ -93,11 +95,12 @@ class SavedGenerations(BaseModel, frozen=True):
 
 
 class GenerationsFile:
-    """GENERATIONS_FILE and its marker in `state_dir`."""
+    """GENERATIONS_FILE, its marker and its watermark in `state_dir`."""
 
     def __init__(self, state_dir: Path) -> None:
         self.path = state_dir / GENERATIONS_FILE
         self.marker = state_dir / LOCAL_CLEARS_FILE
+        self.watermark = state_dir / WATERMARK_FILE
 
     def read(self) -> tuple[SavedGenerations, bool]:
         """Return the saved state and False, or a safe substitute and True if the file is damaged."""
@@ -114,7 +117,8 @@ class GenerationsFile:
         """Save `state` durably. Raises OSError if a file cannot be written."""
         write_atomically(self.path, _encode(state), 0o600)
         if state.has_local_clears:
-            write_atomically(self.marker, str(self._next_watermark()), 0o600)
+            write_atomically(self.marker, "", 0o600)
+            write_atomically(self.watermark, str(self._next_watermark()), 0o600)
         else:
             self.marker.unlink(missing_ok=True)
 
@@ -122,7 +126,7 @@ class GenerationsFile:
         """Return the time in microseconds, or a higher number if the clock has been set back."""
         previous = 0
         with suppress(OSError, ValueError):
-            previous = int(self.marker.read_bytes()[:_MAX_WATERMARK_DIGITS])
+            previous = int(self.watermark.read_bytes()[:_MAX_WATERMARK_DIGITS])
         return max(previous + 1, time.time_ns() // 1000)
 
 

@@ -3,7 +3,7 @@
 
 # The files in which the server records its clears, and with whom it shares them. Without them, cleared blocks
 # would become visible again.
-readonly clear_files=(has_local_clears has_met_peers has_served_cluster namespace_generations)
+readonly clear_files=(clears_watermark has_local_clears has_met_peers has_served_cluster namespace_generations)
 
 # copy_state TARGET NAME...: copies each existing file NAME from $server_dir, reading it as the directory's
 # owner.

@@ -67,8 +67,8 @@ class StartingClears:
     def card_options(self) -> list[str]:
         """The options with which a card starts empty if it may hold blocks whose clear is gone."""
         options = [f"--epoch={self._state.card_epoch}"]
-        if not self._in_cluster:  # In a cluster, the marker disappears whenever etcd has recorded all clears.
-            options.append(f"--watermark-file={self._file.marker}")
+        if not self._in_cluster:  # A cluster keeps its clears in etcd, where they outlive the host's files.
+            options.append(f"--watermark-file={self._file.watermark}")
         return options
 
     def save(self) -> None:

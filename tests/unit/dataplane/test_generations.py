@@ -12,7 +12,7 @@ from controlplane.base.namespaces import Clear
 from controlplane.model.generations import next_generation
 from dataplane._native import NamespaceTable
 from dataplane.generations import GenerationStore
-from dataplane.saved_generations import GENERATIONS_FILE
+from dataplane.saved_generations import GENERATIONS_FILE, WATERMARK_FILE
 
 FIRST, SECOND, NONCE = "1" * 32, "2" * 32, "n" * 32
 
@@ -125,6 +125,16 @@ async def test_damage_costs_nothing_once_the_cluster_has_every_clear(
     restarted = Gateway(tmp_path)
     await restarted.read(11, a=recorded)
     assert [restarted.table.generation(name) for name in "ab"] == [recorded, ""]
+
+
+async def test_the_watermark_outlasts_the_clears_that_a_cluster_has_recorded(
+    gateway: Gateway, tmp_path: Path
+) -> None:
+    """Otherwise, a server that leaves the cluster again would empty its cards."""
+    before = int((tmp_path / WATERMARK_FILE).read_text())
+    await gateway.read(11, a=next_generation(FIRST, NONCE))
+    assert gateway.pending == {}
+    assert int((tmp_path / WATERMARK_FILE).read_text()) >= before
 
 
 def new_peer(directory: Path) -> Gateway:
