@@ -8,7 +8,6 @@ from __future__ import annotations
 import math
 import os
 import resource
-import socket
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from pathlib import Path
@@ -20,6 +19,7 @@ from controlplane.base.cgroups import cgroup_limit, memory_limit
 from controlplane.base.config.gateway import GatewayConfig
 from controlplane.base.logging import get_logger
 from controlplane.base.nvme import DEFAULT_CARD_LIMIT, MAX_CARD_LIMIT, QUEUE_MEMORY_BYTES
+from controlplane.base.resolver import source_address
 from controlplane.base.verbs import Verbs, adapter_problems, load_pyverbs
 from dataplane._native import BACKENDS, load_rdma_libraries, read_dhchap_secret
 
@@ -284,12 +284,7 @@ def interface_towards(address: str) -> str | None:
 
     No packet is sent.
     """
-    try:
-        with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_DGRAM) as udp:
-            udp.connect((address, 1))
-            source = udp.getsockname()[0]
-    except OSError:
-        return None
+    source = source_address(address)
     for name, entries in psutil.net_if_addrs().items():
         if any(entry.address.partition("%")[0] == source for entry in entries):
             return name

@@ -14,6 +14,7 @@ from typing import Any, Literal, cast
 from controlplane.base.addresses import AddressError, canonical_host, canonical_port
 from controlplane.base.bounded_command import CommandError, run_bounded
 from controlplane.base.nvme import CardPath, DriveWarning, is_nqn, is_serial
+from controlplane.base.text import printable
 
 MAX_OUTPUT_BYTES = 1 << 20
 MAX_CARDS = 256
@@ -58,7 +59,7 @@ def drive_error_text(text: str) -> str:
     """
     if len(text) > MAX_DRIVE_ERROR:
         text = f"{text[: MAX_DRIVE_ERROR // 2 - 3]}...{text[-MAX_DRIVE_ERROR // 2 :]}"
-    return "".join(character if character.isprintable() else "?" for character in text)
+    return printable(text)
 
 
 def _string_field(record: dict[str, Any], key: str, limit: int = 256) -> str:

@@ -13,6 +13,7 @@ from typing import Any
 from controlplane.base.bounded_command import CommandError, run_bounded
 from controlplane.base.nvme import CardPath
 from controlplane.base.resolver import ResolveError, resolve
+from controlplane.base.text import printable
 
 MAX_OUTPUT_BYTES = 64 << 10
 # Allowance for process startup, on top of akv-nvme's own timeouts for Identify and for the SMART log.
@@ -105,7 +106,7 @@ class CardIdentifier:
             message = (
                 last_line[0].removeprefix("akv-nvme: ")[:400] if last_line else f"exit code {result.code}"
             )
-            raise IdentifyError("".join(c if c.isprintable() else "?" for c in message))
+            raise IdentifyError(printable(message))
         return parse_identity(result.output)
 
 

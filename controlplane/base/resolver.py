@@ -1,4 +1,4 @@
-"""DNS lookups with a deadline and without a cache.
+"""DNS lookups with a deadline and without a cache, and the lookup of a route's source address.
 
 `getaddrinfo` cannot be cancelled, and blocks for tens of seconds in a DNS outage. Such calls would fill
 asyncio's small thread pool and stall other work. Each name is therefore resolved on a dedicated thread, and
@@ -61,3 +61,14 @@ def _look_up(name: str, lookup: Future[tuple[str, ...]]) -> None:
         lookup.set_exception(ResolveError(f"{name} can't be resolved: {reason}"))
     else:
         lookup.set_result(tuple(dict.fromkeys(str(answer[4][0]) for answer in answers)))
+
+
+def source_address(destination: str) -> str | None:
+    """Return this host's IP address on the route to the IP address `destination`, or None without a route."""
+    family = socket.AF_INET6 if ":" in destination else socket.AF_INET
+    try:
+        with socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.connect((destination, 1))  # Connecting a UDP socket sends nothing.
+            return str(probe.getsockname()[0])
+    except OSError:
+        return None

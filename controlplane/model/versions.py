@@ -9,6 +9,7 @@ from typing import Annotated, NamedTuple
 from pydantic import AfterValidator, Field
 
 from controlplane.base.compatibility import refusal_between, release_number
+from controlplane.base.text import printable
 from controlplane.model.alarms import INCOMPATIBLE_VERSION, Alarm
 
 MAX_REFUSALS = 16
@@ -16,12 +17,8 @@ MAX_REFUSAL_CHARS = 512
 _REMEDY = "follow docs/operate/upgrade.md"
 
 
-def _printable(text: str) -> str:
-    return "".join(character if character.isprintable() else "?" for character in text)
-
-
-_Name = Annotated[str, Field(max_length=64), AfterValidator(_printable)]
-_Refusal = Annotated[str, Field(max_length=MAX_REFUSAL_CHARS), AfterValidator(_printable)]
+_Name = Annotated[str, Field(max_length=64), AfterValidator(printable)]
+_Refusal = Annotated[str, Field(max_length=MAX_REFUSAL_CHARS), AfterValidator(printable)]
 
 
 @dataclass(frozen=True, slots=True)

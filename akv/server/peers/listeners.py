@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 from collections.abc import Collection, Iterable
 from contextlib import AsyncExitStack, suppress
 from ipaddress import ip_address
@@ -12,6 +11,7 @@ from akv.server.peers.protocol import PEER_PORT
 from controlplane.base.addresses import HostPort
 from controlplane.base.http.messages import Handler
 from controlplane.base.http.server import serve_http
+from controlplane.base.resolver import source_address
 
 
 class Listeners:
@@ -45,7 +45,7 @@ class Listeners:
         """
         if any(ip_address(address).is_unspecified or address in members for address in self._addresses):
             return
-        for address in set(filter(None, map(_source_address, members))) - self._addresses:
+        for address in set(filter(None, map(source_address, members))) - self._addresses:
             with suppress(OSError):  # The next round tries again, and the peers report the closed port.
                 await self._listen(address)
 
@@ -55,12 +55,3 @@ class Listeners:
     async def _listen(self, address: str) -> None:
         await self._stack.enter_async_context(serve_http(HostPort(address, PEER_PORT), self._handler))
         self._addresses.add(address)
-
-
-def _source_address(destination: str) -> str | None:
-    """Return this host's address on the route to `destination`, or None if there is no route."""
-    family = socket.AF_INET6 if ":" in destination else socket.AF_INET
-    with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
-        probe.connect((destination, PEER_PORT))  # Connecting a UDP socket sends nothing.
-        return str(probe.getsockname()[0])
-    return None

@@ -14,11 +14,12 @@ from pydantic import AfterValidator, BaseModel, Field, model_validator
 from controlplane.base.addresses import canonical_address
 from controlplane.base.namespaces import Clear, check_namespace_name
 from controlplane.base.nvme import MAX_CARD_LIMIT, CardPath, Nqn, Serial
+from controlplane.base.text import printable
 from controlplane.gateway.card_names import MAX_PATHS
 
 # Each address costs one connection per round of requests.
 MAX_ADDRESSES = 512
-# The 8,192 clears that a server may adopt, and the 4,096 that its gateway accepts from its clients.
+# The 8,192 clears that a server may adopt, and the 4,096 that the gateway accepts from clients.
 MAX_CLEARS = 12_288
 # Each path costs a queue in every worker of the gateway.
 MAX_SERVER_PATHS = 2 * MAX_CARD_LIMIT
@@ -26,8 +27,8 @@ _MAX_TEXT = 64
 _NONCE_DIGITS = 32
 
 
-def _printable(text: str) -> str:
-    return "".join(character if character.isprintable() else "?" for character in text[:_MAX_TEXT])
+def _shorten(text: str) -> str:
+    return printable(text[:_MAX_TEXT])
 
 
 def _check_path(path: CardPath) -> CardPath:
@@ -46,7 +47,7 @@ def _check_clear(clear: Clear) -> Clear:
 
 
 # A text is shortened instead of refused, so that an unusual host name does not prevent sharing.
-_Text = Annotated[str, AfterValidator(_printable)]
+_Text = Annotated[str, AfterValidator(_shorten)]
 _Path = Annotated[CardPath, AfterValidator(_check_path)]
 _Name = Annotated[str, AfterValidator(check_namespace_name)]
 _Clears = Annotated[dict[_Name, Annotated[Clear, AfterValidator(_check_clear)]], Field(max_length=MAX_CLEARS)]
