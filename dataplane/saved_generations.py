@@ -95,7 +95,7 @@ class SavedGenerations(BaseModel, frozen=True):
 
 
 class GenerationsFile:
-    """GENERATIONS_FILE, its marker and its watermark in `state_dir`."""
+    """GENERATIONS_FILE, LOCAL_CLEARS_FILE and WATERMARK_FILE in `state_dir`."""
 
     def __init__(self, state_dir: Path) -> None:
         self.path = state_dir / GENERATIONS_FILE

@@ -289,7 +289,7 @@ def test_server_serves_beside_unavailable_directories(kubernetes: Kubernetes, re
     ]
     for node in NODES:
         node.run("mkdir", "/mnt/unmounted")
-        # The test nodes keep their state on another file system than their root directory.
+        # On a test node, akv's state directory and `/` are on different file systems.
         node.run("mount", "--mkdir", "--bind", "/usr/share", "/mnt/system")
         mount_xfs(kubernetes, node, "/run/outside")
         node.run("ln", "--symbolic", "/run/outside", "/mnt/outside")

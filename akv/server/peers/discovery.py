@@ -26,6 +26,7 @@ from akv.server.peers.names import POLL_SECONDS, PeerNames
 from akv.server.peers.protocol import ask, describe_error, inquiry_handler
 from akv.server.peers.secret import PeerSecret
 from akv.server.peers.table import Peer, peer_devices, update_peers
+from akv.v1.dataplane_pb2 import GetStatusResponse
 from controlplane.base.backoff import Backoff
 from controlplane.base.disk_errors import error_text
 from controlplane.base.files import write_atomically
@@ -42,7 +43,7 @@ log = get_logger("peers")
 _OWN_NAME_ADDRESS = "127.0.1.1"
 _FIRST_RETRY_SECONDS = 0.1
 # After this time, a round adopts the clears that have arrived, although a dead peer delays the round's end.
-_PROMPT_ANSWER_SECONDS = 0.5
+_EARLY_ADOPTION_SECONDS = 0.5
 # Holds the `PeerGroup` in which a peer last answered this server.
 MET_PEERS_FILE = "has_met_peers"
 
@@ -135,7 +136,7 @@ class Discovery:
             else:
                 backoff.reset()
                 await self._update_gateway(gateway)
-                # A server that starts serves cleared blocks until it has asked its peers, so ask them early.
+                # Ask a new address at once, because the peer there may have a clear that this server lacks.
                 await take_event(self.names.changed, POLL_SECONDS)
 
     async def _ask_peers(self, gateway: Gateway) -> None:
@@ -148,21 +149,22 @@ class Discovery:
         requests = {address: asyncio.create_task(self._ask(address, known, digest)) for address in addresses}
         try:
             if requests:
-                await asyncio.wait(requests.values(), timeout=_PROMPT_ANSWER_SECONDS)
+                await asyncio.wait(requests.values(), timeout=_EARLY_ADOPTION_SECONDS)
             arrived = {address: task.result() for address, task in requests.items() if task.done()}
             if len(arrived) < len(requests):
-                await self._adopt(gateway, arrived)
+                await self._adopt(gateway, arrived, await gateway.client.get_status())
             outcomes = self._without_self({address: await task for address, task in requests.items()})
         finally:
             await cancel_and_wait(*requests.values())
+        status = await gateway.client.get_status()
         # Adopt a peer's clears before its cards. Otherwise, the gateway could read the peer's cleared blocks.
-        selection = await self._adopt(gateway, outcomes)
+        selection = await self._adopt(gateway, outcomes, status)
         peers = update_peers(
             self.peers,
             outcomes,
             members=members,
             own_serials=[card.serial for card in self._cards],
-            connections=(await gateway.client.get_status()).cards,
+            connections=status.cards,
             refused_clears=selection.refused,
         )
         _log_changes(self.peers, peers)
@@ -173,8 +175,9 @@ class Discovery:
                 write_atomically(self._met_peers, self._unsaved_group.model_dump_json(), 0o600)
                 self._unsaved_group = None
 
-    async def _adopt(self, gateway: Gateway, outcomes: Mapping[str, Answer | Failure]) -> Selection:
-        status = await gateway.client.get_status()
+    async def _adopt(
+        self, gateway: Gateway, outcomes: Mapping[str, Answer | Failure], status: GetStatusResponse
+    ) -> Selection:
         selection = select_clears(
             self.clears.clears if self.clears else {},
             {address: outcome for address, outcome in outcomes.items() if isinstance(outcome, Answer)},
@@ -186,7 +189,7 @@ class Discovery:
         return selection
 
     async def _ask(self, address: str, known: Mapping[str, Clear], digest: str) -> Answer | Failure:
-        """Ask one server. If it omits its clears because they equal `known`, fill them in."""
+        """Ask one server. An answer omits clears that equal `known`, so the result then has `known`."""
         inquiry = Inquiry(
             nonce=secrets.token_hex(16),
             address=address,

@@ -1,4 +1,4 @@
-"""Keeps the clears that a server made without its peers from reaching them (docs/design/clears.md)."""
+"""Decides which saved clears a starting server may pass on to the peers (docs/design/clears.md)."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ REPEAT_ADVICE = (
 
 @dataclass(frozen=True, slots=True)
 class GivenUpClears:
-    """The clears that a server gave up at its start, for which it emptied its cards.
+    """The clears that a starting server gave up. Giving up a clear empties the server's cards.
 
     Attributes:
         namespaces: The cleared namespaces, as far as they are known.
@@ -108,7 +108,7 @@ class StartingClears:
         )
 
     def _is_same_group(self, before: PeerGroup, now: PeerGroup) -> bool:
-        """Return True if the server stays in its group. A group may change either its secret or its names.
+        """Return True if `now` is still the server's group. Either the secret or the names may change.
 
         The comparison is with the settings under which a peer last answered, so that a move to another group
         is also recognised if it takes two restarts.

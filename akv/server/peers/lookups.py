@@ -17,7 +17,7 @@ _MIN_LATE_LOOKUPS = 3
 
 
 class _Counts(NamedTuple):
-    prompt: int
+    timely: int
     late: int
 
 
@@ -42,5 +42,5 @@ class LookupHistory:
         if not self.rounds:
             return False
         late = self.rounds[-1].late - self.rounds[0].late
-        prompt = self.rounds[-1].prompt - self.rounds[0].prompt
-        return late >= _MIN_LATE_LOOKUPS and late > prompt
+        timely = self.rounds[-1].timely - self.rounds[0].timely
+        return late >= _MIN_LATE_LOOKUPS and late > timely

@@ -1,4 +1,4 @@
-"""The clears that a server adopts from its peers, and those that it gives up when it joins them."""
+"""The clears that a server adopts from peers, and the clears that a joining server gives up."""
 
 from __future__ import annotations
 
