@@ -81,7 +81,7 @@ nav:
       - design/placement.md
       - design/peers.md
       - design/eviction.md
-      - design/local-reads.md
+      - design/local-io.md
       - design/overload.md
       - design/clears.md
       - design/decisions.md

@@ -26,7 +26,7 @@
 #include "base/crc32c.hpp"
 #include "drive/stripes.hpp"
 #include "nvme/kv.hpp"
-#include "nvme/local_reads.hpp"
+#include "nvme/local_io.hpp"
 #include "nvme/wire.hpp"
 #include "softcard/store/lineage.hpp"
 

@@ -1,5 +1,5 @@
 // Lends records to gateways, which then read them directly from the card's drives
-// (docs/design/local-reads.md).
+// (docs/design/local-io.md).
 //
 // A lent record must not be overwritten until the gateway's read has completed, even if the gateway or the
 // card crashes. The card therefore takes an open file description (OFD) lock on the record, through the
@@ -17,7 +17,7 @@
 #include <vector>
 
 #include "base/unique_fd.hpp"
-#include "nvme/local_reads.hpp"
+#include "nvme/local_io.hpp"
 #include "softcard/store/card_file.hpp"
 #include "softcard/store/record_index.hpp"
 #include "softcard/store/segment_manager.hpp"

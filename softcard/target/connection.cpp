@@ -159,7 +159,7 @@ void Connection::close(std::string_view reason) noexcept {
   set_closing();
   target_.connection_closed(*this, reason);
   close_transport();
-  local_reader_.reset();
+  local_host_.reset();
   for (const auto timer : delayed_)
     reactor().cancel(timer);
   delayed_.clear();
@@ -291,11 +291,10 @@ std::size_t Connection::outstanding() const noexcept {
   return waiting_reads_.size() + waiting_stores_.size() + transfers_.size() + pending_.size();
 }
 
-void Connection::add_local_reader(Lender& lender, std::shared_ptr<UniqueFd> socket,
-                                  const nvme::Token& card_proof) {
+void Connection::add_local_host(Lender& lender, std::shared_ptr<UniqueFd> socket,
+                                const nvme::Token& card_proof) {
   try {
-    if (is_open())
-      local_reader_ = std::make_unique<LocalReader>(*worker_, lender, std::move(socket), card_proof);
+    if (is_open()) local_host_ = std::make_unique<LocalHost>(*worker_, lender, std::move(socket), card_proof);
   } catch (const std::exception& error) {  // out of descriptors, memory or epoll watches
     target_.count_refused_reader(error.what());
   }
@@ -304,8 +303,8 @@ void Connection::add_local_reader(Lender& lender, std::shared_ptr<UniqueFd> sock
 // No record is lent to a command with an injected response fault, because the fault needs the data to pass
 // through the card.
 bool Connection::lend(std::uint16_t cid, const nvme::KvCommand& command) {
-  if (!local_reader_ || response_faults_.contains(cid)) return false;
-  const auto place = local_reader_->lend(command.key, command.size);
+  if (!local_host_ || response_faults_.contains(cid)) return false;
+  const auto place = local_host_->lend(command.key, command.size);
   if (!place) return false;
   ++worker_->counters().retrieves_lent;
   worker_->counters().bytes_out += place->value_bytes;

@@ -17,7 +17,7 @@
 #include "nvme/kv.hpp"
 #include "softcard/common/faults.hpp"
 #include "softcard/common/value.hpp"
-#include "softcard/target/local_reader.hpp"
+#include "softcard/target/local_host.hpp"
 #include "softcard/target/peer.hpp"
 #include "softcard/transport/transfers.hpp"
 
@@ -146,7 +146,7 @@ class Connection : private Waiter {
   [[nodiscard]] bool authenticated() const noexcept { return !handshake_ || handshake_->authenticated(); }
   // Enables local reads by sending the drives' descriptors over `socket`, which replaces any earlier socket.
   // `card_proof` authenticates the card to the gateway. If the setup fails, reads use the NVMe transport.
-  void add_local_reader(Lender& lender, std::shared_ptr<UniqueFd> socket, const nvme::Token& card_proof);
+  void add_local_host(Lender& lender, std::shared_ptr<UniqueFd> socket, const nvme::Token& card_proof);
   // Lends the record, and answers the Retrieve with the record's location on the drives. Returns false if the
   // card must handle the Retrieve normally.
   [[nodiscard]] bool lend(std::uint16_t cid, const nvme::KvCommand& command);
@@ -274,7 +274,7 @@ class Connection : private Waiter {
 
   std::shared_ptr<Controller> controller_;
   std::optional<nvme::dhchap::ControllerHandshake> handshake_;
-  std::unique_ptr<LocalReader> local_reader_;
+  std::unique_ptr<LocalHost> local_host_;
   std::uint16_t qid_{0};
   std::uint32_t entries_{1};  // submission queue size
   std::uint16_t sqhd_{0};

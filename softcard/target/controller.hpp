@@ -69,7 +69,7 @@ class Controller {
 
   // Time of the last command on any queue, including Keep Alive.
   std::atomic<TimePoint> last_command{TimePoint{}};
-  // Secrets by which the host and the card authenticate each other for local reads; see nvme::ReadOffer.
+  // Secrets by which the host and the card authenticate each other for local reads; see nvme::LocalOffer.
   const nvme::Token host_proof{random_token()};
   const nvme::Token card_proof{random_token()};
   std::uint32_t async_event_config{0};

@@ -115,11 +115,11 @@ LocalListener::~LocalListener() {
   destroy_in_background(std::make_shared<UniqueFd>(std::move(socket_)));
 }
 
-nvme::ReadOffer LocalListener::offer(const Connection& admin) const noexcept {
-  using nvme::ReadOffer;
-  if (!admin.peer().is_local) return {.signature = ReadOffer::kSignature, .local = nvme::LocalReads::remote};
-  if (!socket_) return {.signature = ReadOffer::kSignature, .local = lender_.availability()};
-  return {.signature = ReadOffer::kSignature,
+nvme::LocalOffer LocalListener::offer(const Connection& admin) const noexcept {
+  using nvme::LocalOffer;
+  if (!admin.peer().is_local) return {.signature = LocalOffer::kSignature, .local = nvme::LocalReads::remote};
+  if (!socket_) return {.signature = LocalOffer::kSignature, .local = lender_.availability()};
+  return {.signature = LocalOffer::kSignature,
           .local = nvme::LocalReads::on,
           .socket = name_,
           .host_proof = admin.controller()->host_proof,
@@ -167,7 +167,7 @@ void LocalListener::admit(std::shared_ptr<UniqueFd> socket) {
     return target_.count_refused_reader("the card has too many local readers; raise its limit on open files");
   queue->worker().post([worker = &queue->worker(), id = queue->id(), lender = &lender_,
                         held = std::move(socket), proof = controller->card_proof] {
-    if (Connection* const found = worker->find(id)) found->add_local_reader(*lender, held, proof);
+    if (Connection* const found = worker->find(id)) found->add_local_host(*lender, held, proof);
   });
 }
 

@@ -9,7 +9,7 @@
 
 #include "base/reactor.hpp"
 #include "base/unique_fd.hpp"
-#include "nvme/local_reads.hpp"
+#include "nvme/local_io.hpp"
 
 namespace akv::softcard {
 
@@ -32,7 +32,7 @@ class LocalListener final : private FdHandler {
   LocalListener(const LocalListener&) = delete;
   LocalListener& operator=(const LocalListener&) = delete;
 
-  [[nodiscard]] nvme::ReadOffer offer(const Connection& admin) const noexcept;
+  [[nodiscard]] nvme::LocalOffer offer(const Connection& admin) const noexcept;
   // Closes the connections that sent no request within the handshake timeout, and resumes accepting if the
   // listener was paused. Call this periodically.
   void check_deadlines(TimePoint now);

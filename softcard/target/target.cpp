@@ -228,8 +228,8 @@ void Target::check_deadlines() {
   deadline_timer_ = reactor_.call_at(next_deadline_check(), [this] { check_deadlines(); });
 }
 
-nvme::ReadOffer Target::read_offer(const Connection& admin) const noexcept {
-  return local_listener_ ? local_listener_->offer(admin) : nvme::ReadOffer{};
+nvme::LocalOffer Target::local_offer(const Connection& admin) const noexcept {
+  return local_listener_ ? local_listener_->offer(admin) : nvme::LocalOffer{};
 }
 
 std::shared_ptr<Controller> Target::create_controller(const nvme::ConnectData& host, Connection& admin) {

@@ -69,7 +69,7 @@ class Target {
 
   // Returns the offer of local reads for Identify. For a card without drives, the offer is empty and has no
   // signature.
-  [[nodiscard]] nvme::ReadOffer read_offer(const Connection& admin) const noexcept;
+  [[nodiscard]] nvme::LocalOffer local_offer(const Connection& admin) const noexcept;
 
   // Returns null if no controller ID is free.
   [[nodiscard]] std::shared_ptr<Controller> create_controller(const nvme::ConnectData& host,

@@ -82,7 +82,7 @@ struct ControllerInfo {
   std::uint32_t queue_depth{0};         // maximum outstanding commands per I/O queue
   std::uint16_t queues{0};              // I/O queues allocated, at most the number requested
   std::uint16_t aborts{1};              // concurrent Abort commands allowed (ACL + 1)
-  std::optional<nvme::ReadOffer> read_offer{};
+  std::optional<nvme::LocalOffer> local_offer{};
 };
 
 // Connects to a controller, enables it, identifies it and its namespaces, and negotiates I/O queues. The

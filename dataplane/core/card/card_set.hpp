@@ -16,7 +16,7 @@
 #include "base/reactor.hpp"
 #include "card/card_metrics.hpp"
 #include "card/io.hpp"
-#include "nvme/local_reads.hpp"
+#include "nvme/local_io.hpp"
 #include "transport/queue_pair.hpp"
 
 namespace akv::card {

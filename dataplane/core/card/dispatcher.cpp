@@ -16,13 +16,13 @@ constexpr std::uint64_t kPrepareBatchBytes = std::uint64_t{256} << 10U;
 
 }  // namespace
 
-Dispatcher::Dispatcher(NvmeCard& card, std::size_t worker, RequestTable& trackers, const ReadPath& read_path,
-                       Reject reject)
+Dispatcher::Dispatcher(NvmeCard& card, std::size_t worker, RequestTable& trackers,
+                       const LocalPath& local_path, Reject reject)
     : card_(card),
       counters_(card.queues[worker]->counters),
       reactor_(*card.workers[worker]),
       trackers_(trackers),
-      read_path_(read_path),
+      local_path_(local_path),
       reject_(std::move(reject)),
       dispatch_(reactor_, [this] { dispatch(); }) {}
 
@@ -103,7 +103,7 @@ bool Dispatcher::stage(Tracker& tracker) noexcept {
 
 bool Dispatcher::submit(std::uint32_t index) noexcept {
   transport::Command command = command_for(trackers_[index], info_->nsid);
-  read_path_.prepare(trackers_[index], command);
+  local_path_.prepare(trackers_[index], command);
   return queue_pair_->submit(command, index);
 }
 

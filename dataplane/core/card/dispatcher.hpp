@@ -6,7 +6,7 @@
 #include <utility>
 
 #include "base/reactor.hpp"
-#include "card/read_path.hpp"
+#include "card/local_path.hpp"
 #include "card/request_table.hpp"
 
 namespace akv::card {
@@ -16,7 +16,7 @@ class Dispatcher {
   // Completes a request that will not be sent, and removes the request from the table.
   using Reject = std::function<void(std::uint32_t index, IoStatus status)>;
 
-  Dispatcher(NvmeCard& card, std::size_t worker, RequestTable& trackers, const ReadPath& read_path,
+  Dispatcher(NvmeCard& card, std::size_t worker, RequestTable& trackers, const LocalPath& local_path,
              Reject reject);
 
   // Both arguments must stay valid until stop().
@@ -44,7 +44,7 @@ class Dispatcher {
   CardCounters& counters_;
   Reactor& reactor_;
   RequestTable& trackers_;
-  const ReadPath& read_path_;
+  const LocalPath& local_path_;
   Reject reject_;
   transport::QueuePair* queue_pair_{nullptr};  // null while stopped
   const ControllerInfo* info_{nullptr};

@@ -41,15 +41,15 @@ NvmeIoQueue::NvmeIoQueue(NvmePath& path, std::size_t worker)
       counters_(card_queue_.counters),
       worker_(worker),
       reactor_(*card_.workers[worker]),
-      read_path_(card_, counters_),
+      local_path_(card_, counters_),
       trackers_(card_.config->queue_depth),
-      dispatcher_(card_, worker, trackers_, read_path_,
+      dispatcher_(card_, worker, trackers_, local_path_,
                   [this](std::uint32_t index, IoStatus status) { finish(index, {status, 0, 0}); }),
       deadlines_(reactor_, trackers_, card_.config->io_timeout, [this] { expire(); }),
       monitor_(path, worker, trackers_,
                {.send_ping = [this](IoRequest& ping) { static_cast<void>(enqueue(ping)); },
                 .close_connection = [this](const std::string& reason) { close_as_hung(reason); }}),
-      outcomes_(card_, worker, monitor_.link(), read_path_) {}
+      outcomes_(card_, worker, monitor_.link(), local_path_) {}
 
 bool NvmeIoQueue::is_connected() const noexcept {
   return state_ == State::open && path_.live_attempt.load(std::memory_order_relaxed) == attempt_;
@@ -92,7 +92,7 @@ void NvmeIoQueue::open(const QueueParams& params) {
   state_ = State::connecting;
   const transport::QueuePairFactory make =
       params.attached ? params.attached->make_io_queue : card_.queue_pair_factory();
-  queue_pair_ = read_path_.open(reactor_, info_, *this, [&](transport::QueuePairListener& listener) {
+  queue_pair_ = local_path_.open(reactor_, info_, *this, [&](transport::QueuePairListener& listener) {
     return make(reactor_, transport_config(path_, params), listener);
   });
   queue_pair_->start();
@@ -132,7 +132,7 @@ void NvmeIoQueue::report_open() noexcept {
   state_ = State::open;
   dispatcher_.start(*queue_pair_, info_);
   monitor_.start(*queue_pair_);
-  read_path_.on_connected(info_.cntlid, qid_);
+  local_path_.on_connected(info_.cntlid, qid_);
   path_.post(card_.owner, [this, attempt = attempt_] { path_.controller->on_queue_open(worker_, attempt); });
 }
 
@@ -149,7 +149,7 @@ void NvmeIoQueue::on_response(std::uint32_t tag, const transport::Response& resp
     untrack(tag).released();
   } else {
     deadlines_.on_answered();
-    const IoResult result = to_result(tracker, response, read_path_.is_unchecked(*tracker.request));
+    const IoResult result = to_result(tracker, response, local_path_.is_unchecked(*tracker.request));
     if (result.status == IoStatus::ok) {
       tracker.staged.copy_back(*tracker.request,
                                tracker.request->op == IoOp::list ? tracker.bytes : result.value_size);
@@ -264,13 +264,13 @@ void NvmeIoQueue::on_closed(transport::DisconnectReason cause, const std::string
 // another path, and the reconnect must not wait for the drive.
 void NvmeIoQueue::detach_local_reads() noexcept {
   for (std::uint32_t index = 0; index < card_.config->queue_depth; ++index) {
-    if (!read_path_.is_reading(index)) continue;
+    if (!local_path_.is_reading(index)) continue;
     const bool timed_out = trackers_[index].timed_out;
     IoRequest& request = untrack(index);
     if (!timed_out) request.completed({IoStatus::disconnected, 0, 0});
-    read_path_.release_after_read(index, request);
+    local_path_.release_after_read(index, request);
   }
-  read_path_.on_closed();
+  local_path_.on_closed();
 }
 
 // Moves pending requests to other paths where possible. Call this function and fail_all_requests() only after

@@ -14,9 +14,9 @@
 #include "card/deadline_timer.hpp"
 #include "card/dispatcher.hpp"
 #include "card/io.hpp"
+#include "card/local_path.hpp"
 #include "card/outcome_recorder.hpp"
 #include "card/path_monitor.hpp"
-#include "card/read_path.hpp"
 #include "card/request_table.hpp"
 #include "transport/queue_pair.hpp"
 
@@ -67,7 +67,7 @@ class NvmeIoQueue final : private transport::QueuePairListener {
 
   [[nodiscard]] std::uint64_t bytes_in() const noexcept { return outcomes_.bytes_in(); }
   [[nodiscard]] std::uint64_t bytes_out() const noexcept { return outcomes_.bytes_out(); }
-  [[nodiscard]] std::optional<nvme::LocalReads> local_reads() const noexcept { return read_path_.state(); }
+  [[nodiscard]] std::optional<nvme::LocalReads> local_reads() const noexcept { return local_path_.state(); }
 
   // Starts connecting. Reports the result to Controller::on_queue_open() or on_queue_lost().
   void open(const QueueParams& params);
@@ -113,7 +113,7 @@ class NvmeIoQueue final : private transport::QueuePairListener {
   ControllerInfo info_;
   nvme::ConnectData connect_data_{};
   std::shared_ptr<transport::QueuePair> queue_pair_;
-  ReadPath read_path_;
+  LocalPath local_path_;
   RequestTable trackers_;
   Dispatcher dispatcher_;
   DeadlineTimer deadlines_;

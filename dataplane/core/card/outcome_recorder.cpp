@@ -10,13 +10,13 @@
 namespace akv::card {
 
 OutcomeRecorder::OutcomeRecorder(NvmeCard& card, std::size_t worker, const LinkMonitor& link,
-                                 ReadPath& read_path)
+                                 LocalPath& local_path)
     : card_(card),
       card_queue_(*card.queues[worker]),
       counters_(card_queue_.counters),
       reactor_(*card.workers[worker]),
       link_(link),
-      read_path_(read_path) {}
+      local_path_(local_path) {}
 
 void OutcomeRecorder::on_answered(const Tracker& tracker, const transport::Response& response,
                                   const IoResult& result) noexcept {
@@ -84,7 +84,7 @@ void OutcomeRecorder::record_read(const Tracker& tracker, const transport::Respo
   if (nvme::is_damaged_value(result.nvme_status)) return card_queue_.record_read(/*damaged=*/true);
   if (result.status != IoStatus::ok) return;
   card_.recent_value_size.record(result.value_size, reactor_.now());
-  read_path_.count(tracker, response.source, result.value_size);
+  local_path_.count(tracker, response.source, result.value_size);
   if (!result.unchecked) card_queue_.record_read(/*damaged=*/false);
 }
 

@@ -6,7 +6,7 @@
 #include <string>
 
 #include "card/link_monitor.hpp"
-#include "card/read_path.hpp"
+#include "card/local_path.hpp"
 
 namespace akv::card {
 
@@ -16,7 +16,7 @@ class CardQueue;
 // bytes_out() may be called on other threads.
 class OutcomeRecorder {
  public:
-  OutcomeRecorder(NvmeCard& card, std::size_t worker, const LinkMonitor& link, ReadPath& read_path);
+  OutcomeRecorder(NvmeCard& card, std::size_t worker, const LinkMonitor& link, LocalPath& local_path);
 
   void on_answered(const Tracker& tracker, const transport::Response& response,
                    const IoResult& result) noexcept;
@@ -40,7 +40,7 @@ class OutcomeRecorder {
   CardCounters& counters_;
   Reactor& reactor_;
   const LinkMonitor& link_;
-  ReadPath& read_path_;
+  LocalPath& local_path_;
   Counter bytes_in_;
   Counter bytes_out_;
 };

@@ -1,4 +1,4 @@
-// The Unix socket on which a software card passes its drives to a host (nvme/local_reads.hpp).
+// The Unix socket on which a software card passes its drives to a host (nvme/local_io.hpp).
 #pragma once
 
 #include <cstddef>
@@ -6,7 +6,7 @@
 #include <vector>
 
 #include "base/unique_fd.hpp"
-#include "nvme/local_reads.hpp"
+#include "nvme/local_io.hpp"
 
 namespace akv {
 

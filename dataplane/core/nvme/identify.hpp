@@ -10,7 +10,7 @@
 #include <string_view>
 
 #include "nvme/connect.hpp"
-#include "nvme/local_reads.hpp"
+#include "nvme/local_io.hpp"
 #include "nvme/wire.hpp"
 
 namespace akv::nvme {
@@ -211,7 +211,7 @@ struct IdentifyKvNamespace {
   std::uint8_t reserved328[3512]{};
   EvictionReport eviction{};
   WearReport wear{};
-  ReadOffer reads{};
+  LocalOffer reads{};
   std::uint8_t vendor_specific3984[112]{};
 
   [[nodiscard]] constexpr KvFormat format() const noexcept { return formats[kvfc & 0xFU]; }

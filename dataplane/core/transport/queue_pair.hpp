@@ -63,7 +63,7 @@ struct Command {
   std::span<const iovec>
       data{};  // the vectors are copied; the buffers must live until completion or on_closed()
   bool must_be_in_capsule{false};  // ignore the in-capsule size limit (for Connect)
-  bool local{false};               // a Retrieve that LocalReadQueuePair may read from the drives
+  bool local{false};               // a Retrieve that LocalQueuePair may read from the drives
 };
 
 enum class Source : std::uint8_t { card, drive, card_after_drive_error };

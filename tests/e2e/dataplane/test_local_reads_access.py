@@ -41,7 +41,7 @@ from tests.support.tenant_values import ALICE
 
 # A change of user clears the parent-death signal, so the guard sets it again.
 AS_NOBODY = (*GUARD, "--reuid=65534", "--regid=65534", "--clear-groups")
-# ReadOffer in dataplane/core/nvme/local_reads.hpp, and its place in Identify Namespace.
+# LocalOffer in dataplane/core/nvme/local_io.hpp, and its place in Identify Namespace.
 OFFER = struct.Struct("<8s8x16s16s16s")
 OFFER_AT = 3920
 IDENTIFY_KV_NAMESPACE = {"cns": 5, "nsid": 1, "csi": 1}

@@ -54,7 +54,7 @@ class HostQueue {
     send(nvme::CapsuleCmd{.sqe = sqe});
     return complete().status();
   }
-  nvme::ReadOffer identify_read_offer() {
+  nvme::LocalOffer identify_read_offer() {
     auto sqe = nvme::make_identify(static_cast<std::uint8_t>(nvme::Cns::namespace_command_set), kNamespaceId,
                                    nvme::kCsiKeyValue);
     sqe.sgl = nvme::transport_sgl(nvme::kIdentifyBytes);
@@ -381,7 +381,7 @@ TEST_P(ThreadedTarget, ShutsDownUnderLoad) {
 }
 
 // Returns the number of drives that the card passes in answer to `request`.
-std::size_t count_drives(const nvme::ReadOffer& offer, const nvme::DriveRequest& request,
+std::size_t count_drives(const nvme::LocalOffer& offer, const nvme::DriveRequest& request,
                          std::span<const UniqueFd> attached = {}) {
   const UniqueFd socket = connect_local(offer.socket);
   EXPECT_TRUE(send_message(socket.get(), nvme::wire_bytes(request), attached));
@@ -397,8 +397,8 @@ std::size_t count_drives(const nvme::ReadOffer& offer, const nvme::DriveRequest&
 
 TEST_P(ThreadedTarget, PassesItsDrivesOnlyForTheProofOfAConnectedQueue) {
   run_host([this](HostQueue& admin) {
-    const nvme::ReadOffer offer = admin.identify_read_offer();
-    ASSERT_EQ(offer.signature, GetParam() ? nvme::ReadOffer::kSignature : 0);
+    const nvme::LocalOffer offer = admin.identify_read_offer();
+    ASSERT_EQ(offer.signature, GetParam() ? nvme::LocalOffer::kSignature : 0);
     if (!GetParam()) return;
     const HostQueue queue(card_, 1, admin.cntlid());
     HostQueue other(card_, 0, nvme::kDynamicController);

@@ -4,7 +4,7 @@
 
 #include "gateway/io/command.hpp"
 #include "gateway/io/value_copy.hpp"
-#include "nvme/local_reads.hpp"
+#include "nvme/local_io.hpp"
 #include "nvme/status.hpp"
 
 namespace akv::gateway {

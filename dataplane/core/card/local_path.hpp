@@ -1,5 +1,5 @@
 // Chooses, for one I/O queue, between reading through the card and reading directly from its drives
-// (docs/design/local-reads.md).
+// (docs/design/local-io.md).
 #pragma once
 
 #include <atomic>
@@ -10,16 +10,16 @@
 #include "card/bring_up.hpp"
 #include "card/card_metrics.hpp"
 #include "card/request_table.hpp"
-#include "transport/local_read_queue_pair.hpp"
+#include "transport/local_queue_pair.hpp"
 
 namespace akv::card {
 
 class NvmeCard;
 
 // Used only on its worker's thread, except for state().
-class ReadPath {
+class LocalPath {
  public:
-  ReadPath(NvmeCard& card, CardCounters& counters) noexcept : card_(card), counters_(counters) {}
+  LocalPath(NvmeCard& card, CardCounters& counters) noexcept : card_(card), counters_(counters) {}
 
   // Returns the queue pair for a new connection.
   [[nodiscard]] std::shared_ptr<transport::QueuePair> open(Reactor& reactor, const ControllerInfo& info,
@@ -53,8 +53,8 @@ class ReadPath {
 
   NvmeCard& card_;
   CardCounters& counters_;
-  std::optional<nvme::ReadOffer> offer_;
-  std::shared_ptr<transport::LocalReadQueuePair> local_;
+  std::optional<nvme::LocalOffer> offer_;
+  std::shared_ptr<transport::LocalQueuePair> local_;
   std::atomic<State> state_{State{}};
 };
 

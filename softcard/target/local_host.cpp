@@ -1,4 +1,4 @@
-#include "softcard/target/local_reader.hpp"
+#include "softcard/target/local_host.hpp"
 
 #include <sys/epoll.h>
 #include <sys/socket.h>
@@ -15,8 +15,8 @@
 
 namespace akv::softcard {
 
-LocalReader::LocalReader(Worker& worker, Lender& lender, std::shared_ptr<UniqueFd> socket,
-                         const nvme::Token& card_proof)
+LocalHost::LocalHost(Worker& worker, Lender& lender, std::shared_ptr<UniqueFd> socket,
+                     const nvme::Token& card_proof)
     : worker_(worker), socket_(std::move(socket)), borrower_(std::in_place, lender) {
   const nvme::DriveGrant grant{.card_proof = card_proof, .stripe_bytes = borrower_->stripe_bytes()};
   if (!send_message(socket_->get(), nvme::wire_bytes(grant), borrower_->drives()))
@@ -25,11 +25,11 @@ LocalReader::LocalReader(Worker& worker, Lender& lender, std::shared_ptr<UniqueF
   ++worker_.counters().local_readers;
 }
 
-std::optional<nvme::RecordPlace> LocalReader::lend(const nvme::KvKey& key, std::uint32_t max_bytes) {
+std::optional<nvme::RecordPlace> LocalHost::lend(const nvme::KvKey& key, std::uint32_t max_bytes) {
   return borrower_ ? borrower_->lend(key, max_bytes) : std::nullopt;
 }
 
-void LocalReader::on_events(std::uint32_t) noexcept {
+void LocalHost::on_events(std::uint32_t) noexcept {
   std::array<nvme::ReturnedPart, nvme::ReturnedPart::kMaxPerMessage> parts;
   const auto received = ::recv(socket_->get(), parts.data(), sizeof parts, 0);
   if (received < 0 && errno == EAGAIN) return;
@@ -39,7 +39,7 @@ void LocalReader::on_events(std::uint32_t) noexcept {
   }
 }
 
-void LocalReader::close() noexcept {
+void LocalHost::close() noexcept {
   if (!borrower_) return;
   worker_.reactor().remove(socket_->get());
   socket_.reset();

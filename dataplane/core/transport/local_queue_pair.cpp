@@ -1,4 +1,4 @@
-#include "transport/local_read_queue_pair.hpp"
+#include "transport/local_queue_pair.hpp"
 
 #include <sys/epoll.h>
 
@@ -51,7 +51,7 @@ std::span<std::byte> aligned_part(std::span<std::byte> buffer) noexcept {
 // A local read in flight. A drive transfers only whole blocks into aligned memory, so the payload's start is
 // read into `aligned_part(payload)`, and its rest into `last_blocks`. The value's prefix is at the end of
 // `first_block`.
-struct LocalReadQueuePair::Read {
+struct LocalQueuePair::Read {
   struct Part {
     Read* read;
     DriveIo io;
@@ -77,32 +77,32 @@ bool is_aligned_for_drives(std::span<const iovec> data) noexcept {
          reinterpret_cast<std::uintptr_t>(rest[0].iov_base) % kLocalReadAlignment == 0;
 }
 
-LocalReadQueuePair::LocalReadQueuePair(Reactor& reactor, int fence, QueuePairListener& listener,
-                                       const TransportFactory& make_transport)
+LocalQueuePair::LocalQueuePair(Reactor& reactor, int fence, QueuePairListener& listener,
+                               const TransportFactory& make_transport)
     : reactor_(reactor), fence_(fence), listener_(listener), transport_(make_transport(*this)) {}
 
-LocalReadQueuePair::~LocalReadQueuePair() {
+LocalQueuePair::~LocalQueuePair() {
   watch(-1);
   if (retry_timer_ != 0) reactor_.cancel(retry_timer_);
   if (reader_) destroy_in_background(std::move(reader_));
 }
 
-void LocalReadQueuePair::watch(int fd) {
+void LocalQueuePair::watch(int fd) {
   if (watched_ >= 0) reactor_.remove(std::exchange(watched_, -1));
   if (fd < 0) return;
   reactor_.add(fd, EPOLLIN, *this);
   watched_ = fd;
 }
 
-void LocalReadQueuePair::request_drives(const nvme::ReadOffer& offer, std::uint16_t cntlid, std::uint16_t qid,
-                                        std::function<void(LocalReads)> report) {
+void LocalQueuePair::request_drives(const nvme::LocalOffer& offer, std::uint16_t cntlid, std::uint16_t qid,
+                                    std::function<void(LocalReads)> report) {
   offer_ = offer;
   request_ = {.host_proof = offer.host_proof, .cntlid = cntlid, .qid = qid};
   report_ = std::move(report);
   send_request();
 }
 
-void LocalReadQueuePair::send_request() {
+void LocalQueuePair::send_request() {
   socket_ = connect_local(offer_.socket);
   // ECONNREFUSED means that the card's Unix socket does not exist on this host, so the card is remote. A
   // remote card offers local reads if a proxy on the card's host makes the gateway look local.
@@ -113,7 +113,7 @@ void LocalReadQueuePair::send_request() {
 
 // Reports the outcome of a request for the drives, and retries after a refusal. The cause may be temporary:
 // the gateway or the card was short of resources, or the card was flooded with connections.
-void LocalReadQueuePair::on_answer(LocalReads outcome) {
+void LocalQueuePair::on_answer(LocalReads outcome) {
   report_(outcome);
   if (outcome != LocalReads::refused) return;
   retry_timer_ = reactor_.call_after(backoff_.next(), [this] {
@@ -122,7 +122,7 @@ void LocalReadQueuePair::on_answer(LocalReads outcome) {
   });
 }
 
-LocalReads LocalReadQueuePair::receive_drives() {
+LocalReads LocalQueuePair::receive_drives() {
   watch(-1);
   nvme::DriveGrant grant;
   auto drives = std::make_shared<std::vector<UniqueFd>>();
@@ -145,7 +145,7 @@ LocalReads LocalReadQueuePair::receive_drives() {
   return outcome;
 }
 
-bool LocalReadQueuePair::submit(const Command& command, std::uint32_t tag) noexcept {
+bool LocalQueuePair::submit(const Command& command, std::uint32_t tag) noexcept {
   const bool has_capacity = asked_.size() + reads_.size() < DriveReader::kMaxReadsPerDrive;
   Asked asked{.sqe = command.sqe, .data = {}};
   const bool is_local = command.local && reader_ && has_capacity && is_aligned_for_drives(command.data) &&
@@ -158,7 +158,7 @@ bool LocalReadQueuePair::submit(const Command& command, std::uint32_t tag) noexc
   return true;
 }
 
-void LocalReadQueuePair::on_response(std::uint32_t tag, const Response& response) noexcept {
+void LocalQueuePair::on_response(std::uint32_t tag, const Response& response) noexcept {
   const auto asked = asked_.extract(tag);
   if (asked.empty()) return listener_.on_response(tag, response);
   if (!asked.mapped().is_repeated && response.cqe.status() == nvme::kKvValueLent)
@@ -168,7 +168,7 @@ void LocalReadQueuePair::on_response(std::uint32_t tag, const Response& response
   listener_.on_response(tag, from_card);
 }
 
-void LocalReadQueuePair::start_read(std::uint32_t tag, const Asked& asked, nvme::RecordPlace place) {
+void LocalQueuePair::start_read(std::uint32_t tag, const Asked& asked, nvme::RecordPlace place) {
   if (place.block == 0 || place.value_bytes < nvme::kMinLentBytes || place.value_bytes > asked.data.bytes())
     return transport_->close("the card lent a record that does not fit the command");
   Read& read = *reads_.emplace(tag, std::make_unique_for_overwrite<Read>()).first->second;
@@ -193,7 +193,7 @@ void LocalReadQueuePair::start_read(std::uint32_t tag, const Asked& asked, nvme:
 
 // Finishes at most one read per event. The listener checksums each whole value, so finishing several reads
 // would delay the reactor's other work.
-void LocalReadQueuePair::on_events(std::uint32_t /*events*/) noexcept {
+void LocalQueuePair::on_events(std::uint32_t /*events*/) noexcept {
   if (!reader_) return on_answer(receive_drives());
   const auto alive = shared_from_this();
   const auto read = take_completed_read();
@@ -208,7 +208,7 @@ void LocalReadQueuePair::on_events(std::uint32_t /*events*/) noexcept {
 
 // Each completed part is queued separately for return_parts(), so that the card can measure how long each
 // drive was busy.
-std::unique_ptr<LocalReadQueuePair::Read> LocalReadQueuePair::take_completed_read() {
+std::unique_ptr<LocalQueuePair::Read> LocalQueuePair::take_completed_read() {
   while (const auto completion = reader_->poll()) {
     const auto& [read, io] = *static_cast<const Read::Part*>(completion->tag);
     const bool was_read = std::cmp_equal(completion->result, io.bytes);
@@ -219,7 +219,7 @@ std::unique_ptr<LocalReadQueuePair::Read> LocalReadQueuePair::take_completed_rea
   return nullptr;
 }
 
-void LocalReadQueuePair::finish_read(const Read& read) {
+void LocalQueuePair::finish_read(const Read& read) {
   copy_to_front(read.command.data, std::span(read.first_block).last(kValuePrefixBytes));
   const std::span<std::byte> aligned = aligned_part(read.payload);
   if (aligned.data() != read.payload.data())
@@ -233,7 +233,7 @@ void LocalReadQueuePair::finish_read(const Read& read) {
 
 // Retries a failed local read as an ordinary Retrieve. The destination buffer may have caused the error, so
 // only the card's own read can show whether the drive is faulty.
-void LocalReadQueuePair::repeat_through_card(const Read& read) {
+void LocalQueuePair::repeat_through_card(const Read& read) {
   const IovecList& data = read.command.data;
   std::array<iovec, kMaxVectors> vectors{};
   const Command command{.sqe = read.command.sqe,
@@ -247,7 +247,7 @@ void LocalReadQueuePair::repeat_through_card(const Read& read) {
 // Notifies the card of the parts of lent records that are no longer being read. If the card has closed the
 // socket (EPIPE), the notifications are dropped, and the records stay lent until the reader's ring is
 // destroyed.
-void LocalReadQueuePair::return_parts() {
+void LocalQueuePair::return_parts() {
   while (!unreturned_.empty() && retry_timer_ == 0) {
     const std::size_t count = std::min(unreturned_.size(), nvme::ReturnedPart::kMaxPerMessage);
     if (send_message(socket_.get(), std::as_bytes(std::span(unreturned_).last(count))) || errno == EPIPE) {
@@ -261,11 +261,11 @@ void LocalReadQueuePair::return_parts() {
   }
 }
 
-void LocalReadQueuePair::after_read(std::uint32_t tag, std::function<void()> done) {
+void LocalQueuePair::after_read(std::uint32_t tag, std::function<void()> done) {
   reads_.at(tag)->after_close = std::move(done);
 }
 
-void LocalReadQueuePair::on_closed(DisconnectReason cause, const std::string& reason) noexcept {
+void LocalQueuePair::on_closed(DisconnectReason cause, const std::string& reason) noexcept {
   closed_ = true;
   if (reads_.empty()) watch(-1);
   reactor_.cancel(std::exchange(retry_timer_, 0));

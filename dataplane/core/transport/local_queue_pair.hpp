@@ -10,7 +10,7 @@
 
 #include "base/backoff.hpp"
 #include "drive/drive_reader.hpp"
-#include "nvme/local_reads.hpp"
+#include "nvme/local_io.hpp"
 #include "transport/authenticating_queue_pair.hpp"
 #include "transport/queue_pair.hpp"
 
@@ -31,20 +31,20 @@ inline constexpr std::size_t kLocalReadAlignment = 128;
 //
 // A drive read cannot be cancelled, so unlike other queue pairs, this class may still use buffers after
 // on_closed(); see is_reading(). The object keeps itself alive until all of its reads have completed.
-class LocalReadQueuePair final : public QueuePair,
-                                 public std::enable_shared_from_this<LocalReadQueuePair>,
-                                 private QueuePairListener,
-                                 private FdHandler {
+class LocalQueuePair final : public QueuePair,
+                             public std::enable_shared_from_this<LocalQueuePair>,
+                             private QueuePairListener,
+                             private FdHandler {
  public:
   // `fence` is passed to the constructor of DriveReader, which documents it.
-  LocalReadQueuePair(Reactor& reactor, int fence, QueuePairListener& listener,
-                     const TransportFactory& make_transport);
-  ~LocalReadQueuePair() override;
+  LocalQueuePair(Reactor& reactor, int fence, QueuePairListener& listener,
+                 const TransportFactory& make_transport);
+  ~LocalQueuePair() override;
 
   // Requests the drives' descriptors from the card, and retries with backoff while the outcome is `refused`.
   // Calls `report` with each outcome until the queue pair closes. Requires a connected queue, which `cntlid`
   // and `qid` identify.
-  void request_drives(const nvme::ReadOffer& offer, std::uint16_t cntlid, std::uint16_t qid,
+  void request_drives(const nvme::LocalOffer& offer, std::uint16_t cntlid, std::uint16_t qid,
                       std::function<void(nvme::LocalReads)> report);
   // Returns true if a drive may still write to the buffers of this command.
   [[nodiscard]] bool is_reading(std::uint32_t tag) const noexcept { return reads_.contains(tag); }
@@ -101,7 +101,7 @@ class LocalReadQueuePair final : public QueuePair,
   const int fence_;
   QueuePairListener& listener_;
   bool closed_{false};
-  nvme::ReadOffer offer_;
+  nvme::LocalOffer offer_;
   nvme::DriveRequest request_;
   Backoff backoff_{std::chrono::milliseconds(200), std::chrono::seconds(30), make_uniform()};
   std::function<void(nvme::LocalReads)> report_;
@@ -111,7 +111,7 @@ class LocalReadQueuePair final : public QueuePair,
   std::shared_ptr<DriveReader> reader_;  // null until the drives have arrived
   std::map<std::uint32_t, Asked> asked_;
   std::map<std::uint32_t, std::unique_ptr<Read>> reads_;
-  std::shared_ptr<LocalReadQueuePair> self_;  // keeps this object alive while reads are in flight
+  std::shared_ptr<LocalQueuePair> self_;  // keeps this object alive while reads are in flight
   std::vector<nvme::ReturnedPart> unreturned_;
   TimerId retry_timer_{0};  // retries send_request() or, once the drives have arrived, return_parts()
   std::shared_ptr<QueuePair> transport_;

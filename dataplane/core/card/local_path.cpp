@@ -1,4 +1,4 @@
-#include "card/read_path.hpp"
+#include "card/local_path.hpp"
 
 #include "card/nvme_card.hpp"
 #include "nvme/kv.hpp"
@@ -7,17 +7,17 @@ namespace akv::card {
 
 using nvme::LocalReads;
 
-std::shared_ptr<transport::QueuePair> ReadPath::open(Reactor& reactor, const ControllerInfo& info,
-                                                     transport::QueuePairListener& listener,
-                                                     const transport::TransportFactory& make_transport) {
-  offer_ = info.read_offer;
+std::shared_ptr<transport::QueuePair> LocalPath::open(Reactor& reactor, const ControllerInfo& info,
+                                                      transport::QueuePairListener& listener,
+                                                      const transport::TransportFactory& make_transport) {
+  offer_ = info.local_offer;
   if (!offer_ || offer_->local != LocalReads::on || card_.config->fence < 0) return make_transport(listener);
   local_ =
-      std::make_shared<transport::LocalReadQueuePair>(reactor, card_.config->fence, listener, make_transport);
+      std::make_shared<transport::LocalQueuePair>(reactor, card_.config->fence, listener, make_transport);
   return local_;
 }
 
-void ReadPath::on_connected(std::uint16_t cntlid, std::uint16_t qid) {
+void LocalPath::on_connected(std::uint16_t cntlid, std::uint16_t qid) {
   if (!local_) {
     state_ = State{offer_ && offer_->local != LocalReads::on ? offer_->local : LocalReads::unsupported};
     return;
@@ -26,24 +26,24 @@ void ReadPath::on_connected(std::uint16_t cntlid, std::uint16_t qid) {
   local_->request_drives(*offer_, cntlid, qid, [this](LocalReads outcome) { state_ = State{outcome}; });
 }
 
-void ReadPath::on_closed() noexcept {
+void LocalPath::on_closed() noexcept {
   local_.reset();
   state_ = State{};
 }
 
-bool ReadPath::is_unchecked(const IoRequest& request) const noexcept {
+bool LocalPath::is_unchecked(const IoRequest& request) const noexcept {
   return offer_ && request.op == IoOp::retrieve && request.caller_verifies;
 }
 
 // Local reads are suspended while reads of a closed connection are outstanding. The drive may be hung, and
 // further reads would only tie up more buffers.
-void ReadPath::prepare(const Tracker& tracker, transport::Command& command) const noexcept {
+void LocalPath::prepare(const Tracker& tracker, transport::Command& command) const noexcept {
   if (!is_unchecked(*tracker.request)) return;
   nvme::add_kv_options(command.sqe, nvme::kRetrieveUnchecked);
   command.local = tracker.request->fenced && !tracker.staged.bounced && card_.detached_reads == 0;
 }
 
-void ReadPath::count(const Tracker& tracker, transport::Source source, std::uint32_t value_size) noexcept {
+void LocalPath::count(const Tracker& tracker, transport::Source source, std::uint32_t value_size) noexcept {
   const bool is_whole_block = is_unchecked(*tracker.request) && value_size <= tracker.bytes;
   if (state() != LocalReads::on || !is_whole_block) return;
   if (source == transport::Source::drive) {
@@ -58,7 +58,7 @@ void ReadPath::count(const Tracker& tracker, transport::Source source, std::uint
   }
 }
 
-void ReadPath::release_after_read(std::uint32_t tag, IoRequest& request) {
+void LocalPath::release_after_read(std::uint32_t tag, IoRequest& request) {
   ++card_.detached_reads;
   request.detached();
   local_->after_read(tag, [card = card_.shared_from_this(), &request] {

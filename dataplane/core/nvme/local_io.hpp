@@ -10,7 +10,7 @@
 
 namespace akv::nvme {
 
-// Retrieve options. A host sets them only if the card has sent a ReadOffer.
+// Retrieve options. A host sets them only if the card has sent a LocalOffer.
 inline constexpr std::uint8_t kRetrieveUnchecked = 0x40;  // the card may skip its checksum of the value
 inline constexpr std::uint8_t kRetrievePlace = 0x80;      // the card may answer kKvValueLent
 // Status of a Retrieve for which the card sent no data, and instead lends the record: the host reads it from
@@ -67,7 +67,7 @@ using Token = std::array<std::byte, 16>;  // random
 // A card's offer of local reads. It is part of the Identify Namespace data, which only an authenticated host
 // can read. On the Unix socket, the host identifies itself by sending `host_proof`, and the card by sending
 // `card_proof`. The three tokens are set only if `local` is `on`.
-struct ReadOffer {
+struct LocalOffer {
   static constexpr std::uint64_t kSignature = 0x5344'4145'5256'4B41;  // "AKVREADS"
 
   std::uint64_t signature{0};
@@ -77,7 +77,7 @@ struct ReadOffer {
   Token host_proof{};  // both proofs are secret, and differ for each controller
   Token card_proof{};
 };
-static_assert(sizeof(ReadOffer) == 64);
+static_assert(sizeof(LocalOffer) == 64);
 
 // The host's first message on the card's Unix socket, which requests the drives. A host opens one connection
 // for each I/O queue.

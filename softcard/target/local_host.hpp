@@ -8,7 +8,7 @@
 
 #include "base/reactor.hpp"
 #include "base/unique_fd.hpp"
-#include "nvme/local_reads.hpp"
+#include "nvme/local_io.hpp"
 #include "softcard/store/lender.hpp"
 
 namespace akv::softcard {
@@ -16,14 +16,13 @@ namespace akv::softcard {
 class Worker;
 
 // Used only on the thread of the I/O queue's worker.
-class LocalReader final : private FdHandler {
+class LocalHost final : private FdHandler {
  public:
   // Sends read-only descriptors of the drives over an authenticated `socket`. Throws std::system_error.
-  LocalReader(Worker& worker, Lender& lender, std::shared_ptr<UniqueFd> socket,
-              const nvme::Token& card_proof);
-  ~LocalReader() { close(); }
-  LocalReader(const LocalReader&) = delete;
-  LocalReader& operator=(const LocalReader&) = delete;
+  LocalHost(Worker& worker, Lender& lender, std::shared_ptr<UniqueFd> socket, const nvme::Token& card_proof);
+  ~LocalHost() { close(); }
+  LocalHost(const LocalHost&) = delete;
+  LocalHost& operator=(const LocalHost&) = delete;
 
   // Calls Borrower::lend(). Returns nullopt once the Unix connection has closed.
   [[nodiscard]] std::optional<nvme::RecordPlace> lend(const nvme::KvKey& key, std::uint32_t max_bytes);
