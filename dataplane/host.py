@@ -26,13 +26,14 @@ _CONNECT_SECONDS = 1.0
 # - nine for each of 1,024 sessions: the socket, the arena, a pidfd, both ends of the release socket (see
 #   core/arena/lease.hpp), and four descriptors passed by the client;
 # - 1,024 sockets that are being closed;
-# - the release sockets of 4,096 mappings that outlive their sessions;
+# - two for each of 4,096 mappings: its file, for local writes, and a release socket that outlives its session;
 # - one for each pair of a card and a worker, with 64 of each;
 # - a reserve for admin queues, logs and the control socket.
-REQUIRED_DESCRIPTORS = 19_456
+REQUIRED_DESCRIPTORS = 23_552
 # Each additional path to a card needs one more descriptor per worker. Local reads add two per worker and
 # path, and one per drive while a worker connects. REQUIRED_DESCRIPTORS covers these for 32 workers and eight
-# local cards with eight drives and two paths each. _WANTED_DESCRIPTORS also covers the largest gateways.
+# local cards with eight drives and two paths each. _WANTED_DESCRIPTORS also covers the largest gateways, and
+# one descriptor for each local write in flight.
 _WANTED_DESCRIPTORS = 65_536
 
 

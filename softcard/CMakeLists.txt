@@ -9,10 +9,10 @@ add_library(akv_softcard STATIC
             store/memory_store.cpp store/record_index.cpp store/recovery.cpp store/segment_manager.cpp
             store/trusted_path.cpp store/volume.cpp
             target/admin_commands.cpp target/connection.cpp target/controller.cpp target/fabrics_commands.cpp
-            target/identify.cpp target/kv_commands.cpp target/local_listener.cpp target/local_host.cpp
-            target/rdma_connection.cpp target/rdma_listener.cpp
+            target/identify.cpp target/kv_commands.cpp target/local_host.cpp target/local_listener.cpp
+            target/local_store.cpp target/rdma_connection.cpp target/rdma_listener.cpp
             target/target.cpp target/tcp_connection.cpp target/tcp_listener.cpp target/worker.cpp
-            transport/receiver.cpp transport/transfers.cpp transport/tx_queue.cpp)
+            transport/receiver.cpp transport/source_copier.cpp transport/transfers.cpp transport/tx_queue.cpp)
 target_link_libraries(akv_softcard PUBLIC akv_drive akv_nvme akv_verbs nlohmann_json::nlohmann_json
                       PRIVATE PkgConfig::SODIUM)
 # Its headers are included as "softcard/...".

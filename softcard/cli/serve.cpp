@@ -93,13 +93,18 @@ void fit_memory_limit(CardConfig& card, std::uint64_t limit, bool rdma) {
   set_process_memory_limits(plan.process);
 }
 
-// Returns the number of gateway I/O queues that can use local reads. Their descriptors must fit into a
-// quarter of the hard RLIMIT_NOFILE.
+// Returns the descriptors of one gateway I/O queue with local reads, and of one local write.
+rlim_t descriptors_per_reader(const CardConfig& card) {
+  return card.files.size() + 1 + nvme::ValueSource::kDescriptors;
+}
+
+// Returns the number of gateway I/O queues that can use local reads, which is also the number of local writes
+// that can wait for their copy. Their descriptors must fit into a quarter of the hard RLIMIT_NOFILE.
 std::uint32_t fit_local_readers(const CardConfig& card) {
   rlimit limit{};
   if (!card.direct || ::getrlimit(RLIMIT_NOFILE, &limit) != 0) return 0;
   return static_cast<std::uint32_t>(
-      std::min<rlim_t>(kMaxLocalReaders, limit.rlim_max / 4 / (card.files.size() + 1)));
+      std::min<rlim_t>(kMaxLocalReaders, limit.rlim_max / 4 / descriptors_per_reader(card)));
 }
 
 // Raises the soft RLIMIT_NOFILE, and returns the number of connections that fit within it. A card that ran
@@ -109,7 +114,7 @@ std::uint32_t fit_connection_limit(const ServeOptions& options) {
   const rlim_t reserved = each * kReservedConnections + kSpareDescriptors +
                           kDescriptorsPerThread * (options.card.threads - 1U) +
                           kDescriptorsPerDrive * options.card.files.size() +
-                          fit_local_readers(options.card) * (options.card.files.size() + 1);
+                          fit_local_readers(options.card) * descriptors_per_reader(options.card);
   const rlim_t wanted = each * options.card.max_connections + reserved;
   rlimit limit{};
   if (::getrlimit(RLIMIT_NOFILE, &limit) != 0) return options.card.max_connections;

@@ -82,10 +82,6 @@ bool try_flock(const UniqueFd& fd, int kind, const std::filesystem::path& path) 
                    "another path");
 }
 
-std::string path_of_descriptor(int fd) {
-  return "/proc/self/fd/" + std::to_string(fd);
-}
-
 // Polls `is_busy` with exponential backoff. Returns true if it is still true when the pause exceeds
 // `max_pause`.
 bool stays_busy(const std::function<bool()>& is_busy, std::chrono::milliseconds max_pause) {

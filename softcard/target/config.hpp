@@ -60,7 +60,7 @@ struct CardConfig {
   std::uint16_t threads{1};                               // connection threads, including the main thread
   std::uint16_t max_queues{64};                           // I/O queues per controller
   std::uint32_t max_connections{kDefaultMaxConnections};  // limit on established connections
-  std::uint32_t max_local_readers{kMaxLocalReaders};      // limit on Unix connections for local reads
+  std::uint32_t max_local_readers{kMaxLocalReaders};      // limits Unix connections, and also local writes
   // In-capsule data limit for I/O queues (IOCCSZ), a multiple of 16. The default fits a 256 KiB block and its
   // envelope.
   std::uint32_t in_capsule_bytes{std::uint32_t{260} << 10U};

@@ -191,8 +191,10 @@ void Connection::request_close() {
   });
 }
 
-void Connection::execute(const Request& request) {
+void Connection::execute(Request request) {
   if (closing_) return close("closed by the card");
+  // Take the source before anything can fail the command, so that the next command gets the next source.
+  if (local_host_ && is_local_store(request.sqe)) request.source = local_host_->take_source();
   if (established_) controller_->last_command.store(reactor().now(), std::memory_order_relaxed);
   const auto op = fault_op_of(request.sqe, qid_ == 0);
   if (const auto fault = op ? target_.faults().take(*op) : std::nullopt) return inject_fault(*fault, request);
@@ -294,7 +296,9 @@ std::size_t Connection::outstanding() const noexcept {
 void Connection::add_local_host(Lender& lender, std::shared_ptr<UniqueFd> socket,
                                 const nvme::Token& card_proof) {
   try {
-    if (is_open()) local_host_ = std::make_unique<LocalHost>(*worker_, lender, std::move(socket), card_proof);
+    if (is_open())
+      local_host_ =
+          std::make_unique<LocalHost>(*worker_, lender, target_.copier(), std::move(socket), card_proof);
   } catch (const std::exception& error) {  // out of descriptors, memory or epoll watches
     target_.count_refused_reader(error.what());
   }
@@ -318,9 +322,9 @@ void Connection::begin_read(const BufferedCommand& read) {
   start_waiting_commands();
 }
 
-void Connection::begin_store(std::uint16_t cid, const nvme::KvCommand& command) {
+void Connection::begin_store(const BufferedCommand& store) {
   if (outstanding() >= entries_) return on_queue_overrun();
-  waiting_stores_.push({cid, command, command.size});
+  waiting_stores_.push(store);
   start_waiting_commands();
 }
 
@@ -394,6 +398,7 @@ void Connection::start_waiting_commands() {
 }
 
 void Connection::start_transfer(const BufferedCommand& store) {
+  if (store.source) return execute_local_store(*this, store);
   const auto deadline = reactor().now() + transfer_timeout(store.buffer_bytes);
   const auto tag = transfers_.start({store, target_.store().allocate(store.buffer_bytes), deadline});
   fetch_value(tag, *transfers_.find(tag));

@@ -31,9 +31,10 @@ class Worker;
 // A received command capsule.
 struct Request {
   nvme::Sqe sqe{};
-  SharedBytes data;                 // in-capsule data; null if discarded
-  std::uint32_t data_bytes{0};      // in-capsule length, even if discarded
-  SharedReservation reservation{};  // buffer budget reserved for a Store's `data`
+  SharedBytes data;                       // in-capsule data; null if discarded
+  std::uint32_t data_bytes{0};            // in-capsule length, even if discarded
+  SharedReservation reservation{};        // buffer budget reserved for a Store's `data`
+  std::shared_ptr<LocalSource> source{};  // of a local write; null if the card cannot accept it
 
   [[nodiscard]] std::span<const std::byte> view() const noexcept {
     return {data.get(), data == nullptr ? 0 : data_bytes};
@@ -116,7 +117,7 @@ class Connection : private Waiter {
   virtual void flush() = 0;
 
   // Starts tracking an asynchronous command, and charges its `bytes` of memory to the host's quota. `fetched`
-  // is the part of `bytes` that arrived by R2T or RDMA read. Only the remainder also counts towards the
+  // is the part of `bytes` that was not in the capsule. Only the remainder also counts towards the
   // connection's memory limit in must_wait().
   //
   // After request_close(), or if the host overran its queue, terminates the connection and returns nullopt.
@@ -144,8 +145,9 @@ class Connection : private Waiter {
     return handshake_ ? &*handshake_ : nullptr;
   }
   [[nodiscard]] bool authenticated() const noexcept { return !handshake_ || handshake_->authenticated(); }
-  // Enables local reads by sending the drives' descriptors over `socket`, which replaces any earlier socket.
-  // `card_proof` authenticates the card to the gateway. If the setup fails, reads use the NVMe transport.
+  // Enables local reads and writes by sending the drives' descriptors over `socket`, which replaces any
+  // earlier socket. `card_proof` authenticates the card to the gateway. If the setup fails, values use the
+  // NVMe transport.
   void add_local_host(Lender& lender, std::shared_ptr<UniqueFd> socket, const nvme::Token& card_proof);
   // Lends the record, and answers the Retrieve with the record's location on the drives. Returns false if the
   // card must handle the Retrieve normally.
@@ -153,7 +155,7 @@ class Connection : private Waiter {
   // Runs a Retrieve or List as soon as a buffer is available.
   void begin_read(const BufferedCommand& read);
   // Queues a Store, and fetches its value from the host as soon as a buffer is available.
-  void begin_store(std::uint16_t cid, const nvme::KvCommand& command);
+  void begin_store(const BufferedCommand& store);
   // Aborts the Store `cid` if it is still waiting for a buffer. Returns true if the Store was aborted.
   [[nodiscard]] bool abort_waiting_store(std::uint16_t cid);
 
@@ -202,7 +204,7 @@ class Connection : private Waiter {
   }
   // Call once for each capsule received.
   void advance_sq_head() noexcept { sqhd_ = static_cast<std::uint16_t>((sqhd_ + 1U) % entries_); }
-  void execute(const Request& request);
+  void execute(Request request);
   // Returns null for an unknown tag.
   [[nodiscard]] Transfer* find_transfer(std::uint16_t tag) noexcept { return transfers_.find(tag); }
   // Stores a value whose transfer, started by fetch_value(), has completed.

@@ -28,15 +28,26 @@ bool is_kv_opcode(std::uint8_t opcode) {
   return false;
 }
 
+void store_locally(Connection& connection, const Request& request, const KvCommand& command) {
+  const auto cid = request.sqe.cid;
+  if (request.data_bytes != 0 || command.size < nvme::kValuePrefixBytes)
+    return connection.respond(cid, nvme::dnr(nvme::kDataSglLengthInvalid));
+  if (!request.source) return connection.respond(cid, nvme::kKvSourceRefused);
+  connection.begin_store(
+      {.cid = cid, .command = command, .buffer_bytes = command.size, .source = request.source});
+}
+
 void store(Connection& connection, const Request& request, const KvCommand& command) {
   const auto& sgl = request.sqe.sgl;
   auto& target = connection.target();
   const auto fail = [&](Status status) { connection.respond(request.sqe.cid, status); };
   if (command.size > target.store().max_value_bytes()) return fail(nvme::dnr(nvme::kKvInvalidValueSize));
-  if (sgl.length != command.size) return fail(nvme::dnr(nvme::kDataSglLengthInvalid));
+  const bool is_local = is_local_store(request.sqe);
+  if (sgl.length != (is_local ? 0 : command.size)) return fail(nvme::dnr(nvme::kDataSglLengthInvalid));
   // Fail early to avoid the transfer. Store::put() checks again, because other commands may run in between.
   const auto allowed = check_store_options(target.store().contains(command.key), command.options);
   if (allowed != nvme::kSuccess) return fail(allowed);
+  if (is_local) return store_locally(connection, request, command);
   if (sgl.identifier == nvme::kSglInCapsule || command.size == 0) {
     if (sgl.identifier == nvme::kSglInCapsule && sgl.address != 0)
       return fail(nvme::dnr(nvme::kSglOffsetInvalid));
@@ -46,7 +57,7 @@ void store(Connection& connection, const Request& request, const KvCommand& comm
   }
   if (sgl.identifier != nvme::kSglTransport) return fail(nvme::dnr(nvme::kSglTypeInvalid));
   if (request.data_bytes != 0) return fail(nvme::dnr(nvme::kDataSglLengthInvalid));
-  connection.begin_store(request.sqe.cid, command);
+  connection.begin_store({request.sqe.cid, command, command.size});
 }
 
 // Validates the SGL for a controller-to-host transfer of `size` bytes.
@@ -180,6 +191,11 @@ void execute_io(Connection& connection, const Request& request) {
   const auto command = nvme::parse_kv(sqe);
   if (!command) return fail(nvme::kKvInvalidKeySize);
   dispatch(connection, request, *command);
+}
+
+bool is_local_store(const nvme::Sqe& sqe) {
+  const auto command = nvme::parse_kv(sqe);
+  return command && command->opcode == KvOpcode::store && (command->options & nvme::kStoreLocal) != 0;
 }
 
 bool is_valid_in_capsule_store(const Target& target, const nvme::Sqe& sqe, std::uint32_t bytes) {

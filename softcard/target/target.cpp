@@ -74,7 +74,8 @@ Target::Target(Reactor& reactor, const CardConfig& config, Store& store, const A
       mdts_(mdts_for(store.max_value_bytes())),
       budgets_{.reads = BufferBudget(config.buffer_bytes / 2),
                .transfers = BufferBudget(config.buffer_bytes / 8 * 3),
-               .capsules = BufferBudget(config.buffer_bytes / 8)} {
+               .capsules = BufferBudget(config.buffer_bytes / 8)},
+      copier_(config.max_local_readers) {
   workers_.push_back(std::make_unique<Worker>(reactor, open));
   while (workers_.size() < config.threads)
     workers_.push_back(std::make_unique<Worker>(open));
@@ -359,6 +360,7 @@ nlohmann::ordered_json Target::stats() const {
           {"commands", command_stats(workers_)},
           {"retrieve_misses", sum_counter(workers_, &WorkerCounters::retrieve_misses)},
           {"retrieves_lent", sum_counter(workers_, &WorkerCounters::retrieves_lent)},
+          {"stores_local", sum_counter(workers_, &WorkerCounters::stores_local)},
           {"local_readers", sum_counter(workers_, &WorkerCounters::local_readers)},
           {"pinned_segments", store.pinned_segments},
           {"bytes_in", sum_counter(workers_, &WorkerCounters::bytes_in)},

@@ -26,6 +26,7 @@
 #include "softcard/target/listener.hpp"
 #include "softcard/target/local_listener.hpp"
 #include "softcard/target/worker.hpp"
+#include "softcard/transport/source_copier.hpp"
 
 namespace akv::softcard {
 
@@ -62,13 +63,14 @@ class Target {
   [[nodiscard]] Store& store() const noexcept { return store_; }
   [[nodiscard]] FaultInjector& faults() const noexcept { return faults_; }
   [[nodiscard]] PerBufferUse<BufferBudget>& budgets() noexcept { return budgets_; }
+  [[nodiscard]] SourceCopier& copier() noexcept { return copier_; }
   // Returns the Maximum Data Transfer Size, as log2 of 4 KiB pages: the smallest that covers the largest
   // value.
   [[nodiscard]] std::uint8_t mdts() const noexcept { return mdts_; }
   [[nodiscard]] std::uint32_t max_transfer_bytes() const noexcept { return 4096U << mdts_; }
 
-  // Returns the offer of local reads for Identify. For a card without drives, the offer is empty and has no
-  // signature.
+  // Returns the offer of local reads and writes for Identify. For a card without drives, the offer is empty
+  // and has no signature.
   [[nodiscard]] nvme::LocalOffer local_offer(const Connection& admin) const noexcept;
 
   // Returns null if no controller ID is free.
@@ -120,6 +122,7 @@ class Target {
   Counter refused_readers_{0};
   PerBufferUse<BufferBudget> budgets_;
   std::vector<std::unique_ptr<Worker>> workers_;
+  SourceCopier copier_;  // its threads post to the workers, so it is destroyed first
   std::vector<std::unique_ptr<Listener>> listeners_;
   std::unique_ptr<LocalListener> local_listener_;  // null for a card without drives
   std::map<std::uint16_t, std::shared_ptr<Controller>> controllers_;

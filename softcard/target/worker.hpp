@@ -31,6 +31,7 @@ struct WorkerCounters {
   Counter queues{0};  // established I/O queues; updated by the main thread
   Counter local_readers{0};
   Counter store{0};
+  Counter stores_local{0};
   Counter retrieve{0};
   Counter retrieve_misses{0};
   Counter retrieves_lent{0};

@@ -14,11 +14,14 @@
 
 namespace akv::softcard {
 
+struct LocalSource;
+
 struct BufferedCommand {
   std::uint16_t cid{0};
   nvme::KvCommand command{};
   std::uint32_t buffer_bytes{0};
-  SharedReservation reservation{};  // set when the command leaves its BufferQueue
+  SharedReservation reservation{};        // set when the command leaves its BufferQueue
+  std::shared_ptr<LocalSource> source{};  // set for a local write, until its copy starts
 };
 
 // Commands wait for buffer memory in this queue instead of in the socket, so that they do not block the

@@ -28,7 +28,7 @@ class Lease {
   void revoke() noexcept;
   // Returns the last known state without a system call. Only confirm() detects a new disconnect.
   [[nodiscard]] bool revoked() const noexcept { return revoked_; }
-  // True if the session was granted the Fence. Only then may a drive read straight into its memory.
+  // True if the session was granted the Fence. Only then may drives and cards access its memory directly.
   [[nodiscard]] bool fenced() const noexcept { return fenced_; }
 
   // Returns a socket for the client that receives one byte when the lease is destroyed. Empty on failure.

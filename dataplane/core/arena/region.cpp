@@ -36,31 +36,29 @@ std::uint64_t checked_page_size(int fd, std::uint64_t end) {
   return huge ? static_cast<std::uint64_t>(file.st_blksize) : page_size();
 }
 
-struct CountedMapping {
-  CountedMapping(Reservation held, int fd, std::uint64_t offset, std::size_t bytes)
-      : slot(std::move(held)), mapping(fd, offset, bytes) {}
-
-  Reservation slot;
-  GuardedMapping mapping;
-};
-
 // The returned mapping is destroyed in the background, because unmapping may have to free a very large file.
-std::shared_ptr<GuardedMapping> map(int fd, std::uint64_t offset, std::uint64_t length, Reservation slot) {
+std::shared_ptr<MappedFile> map(int fd, std::uint64_t offset, std::uint64_t length, Reservation slot) {
   if (!slot) throw RegionError{.text = "too many regions over all clients", .out_of_resources = true};
   if (length == 0 || offset > ~length) throw RegionError{"invalid region offset or length"};
   const std::uint64_t page = checked_page_size(fd, offset + length);
   if (offset % page != 0)
     throw RegionError{"the region's offset must be a multiple of " + std::to_string(page)};
   try {
-    auto owner =
-        std::make_shared<CountedMapping>(std::move(slot), fd, offset, (length + page - 1) / page * page);
-    GuardedMapping* const mapping = &owner->mapping;
-    return {mapping,
-            [held = std::move(owner)](GuardedMapping*) mutable { destroy_in_background(std::move(held)); }};
+    auto owner = std::make_shared<MappedFile>(std::move(slot), fd, offset, (length + page - 1) / page * page);
+    MappedFile* const file = owner.get();
+    return {file, [held = std::move(owner)](MappedFile*) mutable { destroy_in_background(std::move(held)); }};
   } catch (const std::system_error& error) {
     throw RegionError{.text = "cannot map the file for reading and writing: " + error.code().message(),
                       .out_of_resources = error.code().value() == ENOSPC || error.code().value() == ENOMEM};
   }
+}
+
+// The descriptor is redirected instead of closed, because a command on another thread may still have its
+// number.
+void discard_file(MappedFile& file) noexcept {
+  const UniqueFd nothing(::open("/dev/null", O_RDONLY | O_CLOEXEC));
+  if (file.read_only) ::dup3(nothing.get(), file.read_only.get(), O_CLOEXEC);
+  file.mapping.discard();
 }
 
 UniqueFd make_memfd(std::uint64_t bytes, unsigned flags) {
@@ -70,10 +68,19 @@ UniqueFd make_memfd(std::uint64_t bytes, unsigned flags) {
     throw RegionError{.text = "cannot create a memfd: " + std::generic_category().message(errno),
                       .out_of_resources = true};
   }
+  // A card of another user must not be able to reopen its read-only descriptor for writing.
+  ::fchmod(fd.get(), S_IRUSR | S_IWUSR | S_IRGRP | S_IROTH);
   return fd;
 }
 
 }  // namespace
+
+// O_NONBLOCK keeps a file lease of the client from blocking open().
+MappedFile::MappedFile(Reservation held, int fd, std::uint64_t first, std::size_t bytes)
+    : slot(std::move(held)),
+      mapping(fd, first, bytes),
+      offset(first),
+      read_only(::open(path_of_descriptor(fd).c_str(), O_RDONLY | O_NONBLOCK | O_CLOEXEC)) {}
 
 std::uint64_t page_table_bytes(std::uint64_t bytes) noexcept {
   return (bytes / page_size() + 1) * sizeof(std::uint64_t);
@@ -100,17 +107,23 @@ Region::Region(std::shared_ptr<Lease> lease, std::uint16_t number, int fd, std::
       number_(number),
       reservation_(std::move(reservation)),
       pages_(std::move(pages)),
-      mapping_(map(fd, offset, reservation_.bytes(), std::move(slot))),
-      dma_(mapping_->bytes(), mapping_) {}
+      file_(map(fd, offset, reservation_.bytes(), std::move(slot))),
+      dma_(file_->mapping.bytes(), file_) {}
 
 void Region::discard() {
   if (discarded_.exchange(true)) return;
-  destroy_in_background({mapping_.get(), [mapping = mapping_](GuardedMapping*) { mapping->discard(); }});
+  destroy_in_background({file_.get(), [file = file_](MappedFile*) { discard_file(*file); }});
+}
+
+std::optional<SharedLocation> Region::locate(std::span<const std::byte> bytes) const noexcept {
+  if (!file_->read_only) return std::nullopt;
+  const auto within = static_cast<std::uint64_t>(bytes.data() - file_->mapping.bytes().data());
+  return SharedLocation{.file = file_->read_only.get(), .offset = file_->offset + within};
 }
 
 std::optional<std::span<std::byte>> Region::find(std::uint64_t offset, std::uint32_t length) const noexcept {
   if (offset > reservation_.bytes() || length > reservation_.bytes() - offset) return std::nullopt;
-  return mapping_->bytes().subspan(offset, length);
+  return file_->mapping.bytes().subspan(offset, length);
 }
 
 }  // namespace akv::arena

@@ -14,6 +14,7 @@
 #include "base/dma_memory.hpp"
 #include "base/guarded_memory.hpp"
 #include "base/huge_pages.hpp"
+#include "base/shared_location.hpp"
 #include "base/unique_fd.hpp"
 
 namespace akv::arena {
@@ -31,6 +32,16 @@ struct RegionError {
 // Like make_sealed_memfd(), but backed by hugepages, which are allocated immediately. `bytes` must be a
 // multiple of kHugePageBytes.
 [[nodiscard]] UniqueFd make_hugepage_memfd(std::uint64_t bytes);
+
+// The resources of a Region whose release can block.
+struct MappedFile {
+  MappedFile(Reservation held, int fd, std::uint64_t first, std::size_t bytes);
+
+  Reservation slot;
+  GuardedMapping mapping;
+  std::uint64_t offset;  // of the mapping in the file
+  UniqueFd read_only;    // for local writes; empty if the file could not be opened again
+};
 
 // A shared mapping of a memfd or of a file on tmpfs or hugetlbfs. The client may truncate the file at any
 // time, after which the region is broken(). The mapping is registered with the RDMA devices in use.
@@ -50,7 +61,10 @@ class Region {
   // span is valid as long as the region. The client can change its contents at any time.
   [[nodiscard]] std::optional<std::span<std::byte>> find(std::uint64_t offset,
                                                          std::uint32_t length) const noexcept;
-  [[nodiscard]] bool broken() const noexcept { return mapping_->broken(); }
+  // Returns the location of `bytes`, which must be part of a result of find(). The descriptor is valid as
+  // long as the region. Returns nullopt if this process has no permission to open the file read-only.
+  [[nodiscard]] std::optional<SharedLocation> locate(std::span<const std::byte> bytes) const noexcept;
+  [[nodiscard]] bool broken() const noexcept { return file_->mapping.broken(); }
   [[nodiscard]] Lease& lease() const noexcept { return *lease_; }
   // Unmaps the file in the background, after which the region is broken(). Call this method when the session
   // has closed but a read from a drive may hang forever: the kernel then keeps only the pages of that read.
@@ -62,7 +76,7 @@ class Region {
   std::uint16_t number_;
   Reservation reservation_;
   Reservation pages_;  // an arena's hugepages, or a registered region's page tables
-  std::shared_ptr<GuardedMapping> mapping_;
+  std::shared_ptr<MappedFile> file_;
   DmaMemory dma_;
   std::atomic<bool> discarded_{false};
 };

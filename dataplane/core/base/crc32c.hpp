@@ -50,4 +50,29 @@ class Crc32c {
   return crc.value();
 }
 
+// Multiplies two polynomials modulo the CRC's generator polynomial. As in a CRC value, the most significant
+// bit is the coefficient of x^0.
+[[nodiscard]] constexpr std::uint32_t crc32c_multiply(std::uint32_t left, std::uint32_t right) noexcept {
+  constexpr std::uint32_t generator = 0x82F63B78U;
+  std::uint32_t product = 0;
+  for (std::uint32_t term = 1U << 31U; term != 0; term >>= 1U) {
+    if ((left & term) != 0) product ^= right;
+    const bool overflows = (right & 1U) != 0;
+    right = (right >> 1U) ^ (overflows ? generator : 0);
+  }
+  return product;
+}
+
+// Returns the CRC of two concatenated messages from their separate CRCs, without reading the messages.
+// Appending n bytes multiplies the first CRC by x^(8n).
+[[nodiscard]] constexpr std::uint32_t crc32c_combine(std::uint32_t first, std::uint32_t second,
+                                                     std::uint64_t second_bytes) noexcept {
+  std::uint32_t factor = 1U << (31U - 8U);  // x^8, squared for each further bit of `second_bytes`
+  for (; second_bytes != 0; second_bytes >>= 1U) {
+    if ((second_bytes & 1U) != 0) first = crc32c_multiply(first, factor);
+    factor = crc32c_multiply(factor, factor);
+  }
+  return first ^ second;
+}
+
 }  // namespace akv

@@ -3,7 +3,10 @@
 
 #include <unistd.h>
 
+#include <span>
+#include <string>
 #include <utility>
+#include <vector>
 
 namespace akv {
 
@@ -32,5 +35,19 @@ class UniqueFd {
  private:
   int fd_{-1};
 };
+
+// Returns a path through which the file of `fd` can be opened again, even if that file has no name.
+[[nodiscard]] inline std::string path_of_descriptor(int fd) {
+  return "/proc/self/fd/" + std::to_string(fd);
+}
+
+// Returns the numbers of `descriptors`, which remain their owners.
+[[nodiscard]] inline std::vector<int> numbers_of(std::span<const UniqueFd> descriptors) {
+  std::vector<int> numbers;
+  numbers.reserve(descriptors.size());
+  for (const UniqueFd& descriptor : descriptors)
+    numbers.push_back(descriptor.get());
+  return numbers;
+}
 
 }  // namespace akv

@@ -30,6 +30,8 @@ namespace akv::card {
   X(skipped_small, "local_skipped_small_total", "Blocks too small for a local read.")                \
   X(skipped_unaligned, "local_skipped_unaligned_total", "Blocks whose buffer was not aligned.")      \
   X(skipped_other, "local_skipped_other_total", "Blocks not read locally for another reason.")       \
+  X(local_puts, "local_puts_total", "Blocks that the card copied from shared memory.")               \
+  X(local_written, "local_written_bytes_total", "Bytes that the card copied from shared memory.")    \
   X(queue_ns, "queue_ns_total", "Time that gets and puts waited in the gateway and on the link.")    \
   X(inflight, "queue_depth", "Commands in flight.")                                                  \
   X(strikes, "strikes", "Consecutive command timeouts.")                                             \

@@ -71,7 +71,8 @@ bool Dispatcher::send_next(std::uint64_t& prepared) noexcept {
   const std::uint64_t ahead = trackers_.bytes_on_wire();
   if (ahead > 0 && ahead + tracker.bytes > card_.config->max_inflight_bytes) return false;
   const bool store = tracker.request->op == IoOp::store;
-  const bool uses_r2t = store && queue_pair_->reads_data_later(tracker.bytes);
+  const bool uses_r2t =
+      store && !local_path_.may_write(tracker) && queue_pair_->reads_data_later(tracker.bytes);
   if (store && !uses_r2t) tracker.request->sending();
   if (!stage(tracker) || !submit(index)) {
     reject_(index, IoStatus::error);

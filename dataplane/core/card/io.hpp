@@ -7,7 +7,10 @@
 #include <chrono>
 #include <cstddef>
 #include <cstdint>
+#include <optional>
 #include <span>
+
+#include "base/shared_location.hpp"
 
 namespace akv::card {
 
@@ -26,6 +29,7 @@ enum class IoStatus : std::uint8_t {
   timeout,       // io_timeout expired; the buffers remain in use until released()
   disconnected,  // the connection closed before the completion
   withdrawn,     // not sent, because IoRequest::withdrawn() was true
+  source_lost,   // store: the `shared` memory changed, shrank or stalled while the card copied it
   error,         // any other NVMe status, in nvme_status
 };
 
@@ -53,9 +57,11 @@ struct IoRequest {
   // detects, drops and counts a damaged value.
   bool caller_verifies{false};
   // True if, after a gateway crash, the client that owns the last vector of `data` does not reuse that buffer
-  // until all drive reads have completed (see `fence` in DriveReader). A local read requires both this flag
-  // and `caller_verifies`.
+  // until the fence has closed (see arena/fence.hpp). A local read requires this flag and `caller_verifies`.
+  // A local write requires this flag and `shared`.
   bool fenced{false};
+  // Store only: the location of the last vector of `data`, if a card on this host may copy it from there.
+  std::optional<SharedLocation> shared{};
   std::chrono::nanoseconds queued_for{0};  // time that the caller waited for queue capacity, for metrics
 
   // Returns the total length of `data`.
@@ -74,13 +80,16 @@ struct IoRequest {
   virtual void restarted() noexcept {}
   // Store only: called just before the queue first reads `data`. May modify the data. Must not submit.
   virtual void sending() noexcept {}
+  // Store with `shared` only: called after sending(). Returns the CRC-32C that the last vector of `data` must
+  // have, or nullopt if the data is already known to be invalid.
+  [[nodiscard]] virtual std::optional<std::uint32_t> shared_crc() const noexcept { return std::nullopt; }
   // Retrieve only: optional progress callback before completed(). The first `bytes` of `data` have been
   // received, but the command may still fail. Must not submit.
   virtual void arrived(std::uint32_t /*bytes*/) noexcept {}
   virtual void completed(const IoResult& result) noexcept = 0;
-  // Called between completed() and released() of a `fenced` request, if the connection has closed but a drive
-  // may still write to the buffers. The command no longer counts against the queue's capacity. If the drive
-  // hangs, released() is never called.
+  // Called between completed() and released() of a `fenced` request, if the command has ended but a drive may
+  // still write to the buffers, or a card may still read them. The command no longer counts against the
+  // queue's capacity. If the drive or the card hangs, released() is never called.
   virtual void detached() noexcept {}
   virtual void released() noexcept = 0;
 

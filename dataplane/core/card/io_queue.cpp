@@ -146,7 +146,7 @@ void NvmeIoQueue::on_response(std::uint32_t tag, const transport::Response& resp
   Tracker& tracker = trackers_[tag];
   monitor_.note_progress();
   if (tracker.timed_out) {
-    untrack(tag).released();
+    local_path_.release(tag, untrack(tag));
   } else {
     deadlines_.on_answered();
     const IoResult result = to_result(tracker, response, local_path_.is_unchecked(*tracker.request));
@@ -175,7 +175,7 @@ IoRequest& NvmeIoQueue::untrack(std::uint32_t index) noexcept {
 void NvmeIoQueue::finish(std::uint32_t index, const IoResult& result) noexcept {
   IoRequest& request = untrack(index);
   request.completed(result);
-  request.released();
+  local_path_.release(index, request);
 }
 
 void NvmeIoQueue::expire() noexcept {
@@ -245,7 +245,7 @@ void NvmeIoQueue::on_closed(transport::DisconnectReason cause, const std::string
       fault_ != CardFault::refused && path_.live_attempt.compare_exchange_strong(expected_attempt, 0);
   // Destruction is deferred because the queue pair is on the call stack.
   reactor_.defer([retired = std::exchange(queue_pair_, nullptr)]() mutable { retired.reset(); });
-  detach_local_reads();
+  detach_local_io();
   fail_over_requests();
   // Count a connection that was lost with commands pending as an error for the circuit breaker. Otherwise a
   // card that drops connections instead of answering would return to service after every reconnect.
@@ -260,15 +260,16 @@ void NvmeIoQueue::on_closed(transport::DisconnectReason cause, const std::string
   report_lost(reason);
 }
 
-// Fails and detaches the requests whose buffers a drive may still write to. Such requests cannot move to
-// another path, and the reconnect must not wait for the drive.
-void NvmeIoQueue::detach_local_reads() noexcept {
+// Fails and detaches the requests whose buffers a drive or the card may still access. Such requests cannot
+// move to another path, and the reconnect must not wait for them.
+void NvmeIoQueue::detach_local_io() noexcept {
   for (std::uint32_t index = 0; index < card_.config->queue_depth; ++index) {
-    if (!local_path_.is_reading(index)) continue;
-    const bool timed_out = trackers_[index].timed_out;
-    IoRequest& request = untrack(index);
-    if (!timed_out) request.completed({IoStatus::disconnected, 0, 0});
-    local_path_.release_after_read(index, request);
+    if (!local_path_.is_in_use(index)) continue;
+    if (trackers_[index].timed_out) {
+      local_path_.release(index, untrack(index));
+    } else {
+      finish(index, {IoStatus::disconnected, 0, 0});
+    }
   }
   local_path_.on_closed();
 }

@@ -93,7 +93,7 @@ class NvmeIoQueue final : private transport::QueuePairListener {
   void take_out_of_service(const std::string& reason) noexcept;
   void close_as_hung(const std::string& reason) noexcept;
   void stop_sending(State next) noexcept;
-  void detach_local_reads() noexcept;
+  void detach_local_io() noexcept;
   void fail_over_requests() noexcept;
   void fail_all_requests() noexcept;
   void report_lost(const std::string& reason) noexcept;

@@ -3,6 +3,7 @@
 #include <algorithm>
 
 #include "nvme/kv.hpp"
+#include "nvme/local_io.hpp"
 #include "nvme/status.hpp"
 
 namespace akv::card {
@@ -71,6 +72,8 @@ transport::Command command_for(const Tracker& tracker, std::uint32_t nsid) noexc
 IoResult to_result(const Tracker& tracker, const transport::Response& response, bool unchecked) noexcept {
   const IoOp op = tracker.request->op;
   const nvme::Status status = response.cqe.status();
+  if (status == nvme::kKvSourceLost && response.path == transport::DataPath::local)
+    return {IoStatus::source_lost, status, 0};
   if (status != nvme::kSuccess) return {from_status(*tracker.request, status), status, 0};
   if (op != IoOp::retrieve) return {IoStatus::ok, 0, 0};
   // The C2HData SUCCESS flag replaces the CQE, so the value size in DW0 is unavailable.

@@ -35,34 +35,51 @@ bool LocalPath::is_unchecked(const IoRequest& request) const noexcept {
   return offer_ && request.op == IoOp::retrieve && request.caller_verifies;
 }
 
+bool LocalPath::may_write(const Tracker& tracker) const noexcept {
+  const IoRequest& request = *tracker.request;
+  return local_ && local_->can_write() && request.fenced && request.shared &&
+         tracker.bytes >= nvme::kMinLentBytes;
+}
+
 // Local reads are suspended while reads of a closed connection are outstanding. The drive may be hung, and
 // further reads would only tie up more buffers.
 void LocalPath::prepare(const Tracker& tracker, transport::Command& command) const noexcept {
+  if (const auto crc = may_write(tracker) ? tracker.request->shared_crc() : std::nullopt)
+    command.shared = {*tracker.request->shared, *crc};
   if (!is_unchecked(*tracker.request)) return;
   nvme::add_kv_options(command.sqe, nvme::kRetrieveUnchecked);
   command.local = tracker.request->fenced && !tracker.staged.bounced && card_.detached_reads == 0;
 }
 
-void LocalPath::count(const Tracker& tracker, transport::Source source, std::uint32_t value_size) noexcept {
+void LocalPath::count_read(const Tracker& tracker, transport::DataPath path,
+                           std::uint32_t value_size) noexcept {
   const bool is_whole_block = is_unchecked(*tracker.request) && value_size <= tracker.bytes;
   if (state() != LocalReads::on || !is_whole_block) return;
-  if (source == transport::Source::drive) {
+  if (path == transport::DataPath::local) {
     counters_.local_gets.add();
     counters_.local_bytes.add(value_size);
   } else if (value_size < nvme::kMinLentBytes) {
     counters_.skipped_small.add();
   } else if (tracker.request->fenced && !transport::is_aligned_for_drives(tracker.request->data)) {
     counters_.skipped_unaligned.add();
-  } else if (source == transport::Source::card) {
+  } else if (path == transport::DataPath::transport) {
     counters_.skipped_other.add();
   }
 }
 
-void LocalPath::release_after_read(std::uint32_t tag, IoRequest& request) {
-  ++card_.detached_reads;
+void LocalPath::count_write(const Tracker& tracker, transport::DataPath path) noexcept {
+  if (path != transport::DataPath::local) return;
+  counters_.local_puts.add();
+  counters_.local_written.add(tracker.bytes);
+}
+
+void LocalPath::release(std::uint32_t tag, IoRequest& request) {
+  if (!is_in_use(tag)) return request.released();
+  const bool is_read = request.op == IoOp::retrieve;
+  if (is_read) ++card_.detached_reads;
   request.detached();
-  local_->after_read(tag, [card = card_.shared_from_this(), &request] {
-    --card->detached_reads;
+  local_->after_use(tag, [card = card_.shared_from_this(), &request, is_read] {
+    if (is_read) --card->detached_reads;
     request.released();
   });
 }

@@ -1,5 +1,4 @@
-// Chooses, for one I/O queue, between reading through the card and reading directly from its drives
-// (docs/design/local-io.md).
+// Chooses, for one I/O queue, between the transport and local reads and writes (docs/design/local-io.md).
 #pragma once
 
 #include <atomic>
@@ -32,18 +31,20 @@ class LocalPath {
 
   // Returns true if the card may skip its checksum for this request.
   [[nodiscard]] bool is_unchecked(const IoRequest& request) const noexcept;
-  // Marks a Retrieve `command` as unchecked and as eligible for a local read, as far as its request allows.
+  // Returns true if this Store is eligible for a local write. Its data must then be final before prepare().
+  [[nodiscard]] bool may_write(const Tracker& tracker) const noexcept;
+  // Marks `command` as unchecked and as eligible for a local read or write, as far as its request allows.
   void prepare(const Tracker& tracker, transport::Command& command) const noexcept;
   // Counts a successful Retrieve in the metrics: as a local read, or under the reason why it was not read
   // locally.
-  void count(const Tracker& tracker, transport::Source source, std::uint32_t value_size) noexcept;
+  void count_read(const Tracker& tracker, transport::DataPath path, std::uint32_t value_size) noexcept;
+  // Counts a successful Store in the metrics, if it was a local write.
+  void count_write(const Tracker& tracker, transport::DataPath path) noexcept;
 
-  // For a closed connection: returns true if a drive may still write to this command's buffers.
-  [[nodiscard]] bool is_reading(std::uint32_t tag) const noexcept {
-    return local_ && local_->is_reading(tag);
-  }
-  // Detaches a request for which is_reading(tag) is true, and releases it when the drive read has completed.
-  void release_after_read(std::uint32_t tag, IoRequest& request);
+  // See LocalQueuePair::is_in_use().
+  [[nodiscard]] bool is_in_use(std::uint32_t tag) const noexcept { return local_ && local_->is_in_use(tag); }
+  // Releases a completed request. If is_in_use(tag), detaches the request now and releases it later.
+  void release(std::uint32_t tag, IoRequest& request);
 
  private:
   // Aligned to its size, because Clang would otherwise need libatomic to load and store it.

@@ -24,6 +24,8 @@ void OutcomeRecorder::on_answered(const Tracker& tracker, const transport::Respo
   record_health(tracker, response, result);
   if (card_queue_.is_probe(tracker.request)) return;
   if (tracker.request->op == IoOp::retrieve) record_read(tracker, response, result);
+  if (tracker.request->op == IoOp::store && result.status == IoStatus::ok)
+    local_path_.count_write(tracker, response.path);
   count_completion(tracker, result);
   record_queueing(tracker);
 }
@@ -80,11 +82,11 @@ void OutcomeRecorder::record_health(const Tracker& tracker, const transport::Res
 
 void OutcomeRecorder::record_read(const Tracker& tracker, const transport::Response& response,
                                   const IoResult& result) noexcept {
-  if (response.source == transport::Source::card_after_drive_error) counters_.local_errors.add();
+  if (response.path == transport::DataPath::transport_after_local_failure) counters_.local_errors.add();
   if (nvme::is_damaged_value(result.nvme_status)) return card_queue_.record_read(/*damaged=*/true);
   if (result.status != IoStatus::ok) return;
   card_.recent_value_size.record(result.value_size, reactor_.now());
-  local_path_.count(tracker, response.source, result.value_size);
+  local_path_.count_read(tracker, response.path, result.value_size);
   if (!result.unchecked) card_queue_.record_read(/*damaged=*/false);
 }
 

@@ -38,9 +38,7 @@ void detach_descriptors(int kept) noexcept {
 
 DriveReader::DriveReader(std::span<const UniqueFd> drives, int fence)
     : ring_(static_cast<unsigned>(drives.size()) * kMaxReadsPerDrive) {
-  std::vector<int> files;
-  for (const UniqueFd& drive : drives)
-    files.push_back(drive.get());
+  std::vector<int> files = numbers_of(drives);
   files.push_back(fence);
   ring_.register_files(files);
   thread_ = std::jthread([this](const std::stop_token& stop) { run(stop); });

@@ -8,7 +8,6 @@
 #include <cstring>
 #include <string>
 
-#include "drive/stripes.hpp"
 #include "nvme/uuid.hpp"
 
 namespace akv {
@@ -42,8 +41,7 @@ UniqueFd connect_local(const nvme::Token& name) {
   return open_local(name, ::connect);
 }
 
-bool send_message(int socket, std::span<const std::byte> message,
-                  std::span<const UniqueFd> descriptors) noexcept {
+bool send_message(int socket, std::span<const std::byte> message, std::span<const int> descriptors) noexcept {
   iovec vector{const_cast<std::byte*>(message.data()), message.size()};
   Control control;
   msghdr header{};
@@ -56,34 +54,35 @@ bool send_message(int socket, std::span<const std::byte> message,
     rights->cmsg_level = SOL_SOCKET;
     rights->cmsg_type = SCM_RIGHTS;
     rights->cmsg_len = CMSG_LEN(descriptors.size() * sizeof(int));
-    for (std::size_t index = 0; index < descriptors.size(); ++index) {
-      const int descriptor = descriptors[index].get();
-      std::memcpy(CMSG_DATA(rights) + index * sizeof(int), &descriptor, sizeof(int));
-    }
+    std::memcpy(CMSG_DATA(rights), descriptors.data(), descriptors.size_bytes());
   }
   return ::sendmsg(socket, &header, MSG_NOSIGNAL) >= 0;
 }
 
-bool receive_message(int socket, std::span<std::byte> message, std::vector<UniqueFd>& descriptors) {
-  iovec vector{message.data(), message.size()};
+std::optional<ReceivedMessage> receive_message(int socket, std::span<std::byte> buffer,
+                                               std::size_t max_descriptors) {
+  ReceivedMessage message;
+  message.descriptors.reserve(max_descriptors);
+  iovec vector{buffer.data(), buffer.size()};
   Control control;
   msghdr header{};
   header.msg_iov = &vector;
   header.msg_iovlen = 1;
   header.msg_control = &control;
-  header.msg_controllen = sizeof control;
-  const auto received = ::recvmsg(socket, &header, MSG_CMSG_CLOEXEC);
-  if (received < 0) return false;
+  header.msg_controllen = CMSG_LEN(max_descriptors * sizeof(int));
+  const auto received = ::recvmsg(socket, &header, MSG_CMSG_CLOEXEC | MSG_TRUNC);
+  if (received < 0) return std::nullopt;
   const cmsghdr* const rights = CMSG_FIRSTHDR(&header);
   if (rights != nullptr && rights->cmsg_level == SOL_SOCKET && rights->cmsg_type == SCM_RIGHTS) {
     for (std::size_t offset = 0; CMSG_LEN(offset) < rights->cmsg_len; offset += sizeof(int)) {
       int descriptor = -1;
       std::memcpy(&descriptor, CMSG_DATA(rights) + offset, sizeof(int));
-      descriptors.emplace_back(descriptor);
+      message.descriptors.emplace_back(descriptor);
     }
   }
-  return static_cast<std::size_t>(received) == message.size() &&
-         (header.msg_flags & (MSG_TRUNC | MSG_CTRUNC)) == 0;
+  message.bytes = static_cast<std::size_t>(received);
+  message.lost_descriptors = (header.msg_flags & MSG_CTRUNC) != 0;
+  return message;
 }
 
 }  // namespace akv

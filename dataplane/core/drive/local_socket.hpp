@@ -1,11 +1,14 @@
-// The Unix socket on which a software card passes its drives to a host (nvme/local_io.hpp).
+// The Unix socket on which a software card passes its drives to a host, and the host passes its clients'
+// memory to the card (nvme/local_io.hpp).
 #pragma once
 
 #include <cstddef>
+#include <optional>
 #include <span>
 #include <vector>
 
 #include "base/unique_fd.hpp"
+#include "drive/stripes.hpp"
 #include "nvme/local_io.hpp"
 
 namespace akv {
@@ -18,10 +21,17 @@ namespace akv {
 
 // Sends one message with up to kMaxDrives descriptors. Returns false and sets errno on failure.
 [[nodiscard]] bool send_message(int socket, std::span<const std::byte> message,
-                                std::span<const UniqueFd> descriptors = {}) noexcept;
-// Receives one message, and returns true if it is complete and exactly fills `message`. Appends any received
-// descriptors to `descriptors`, even when the result is false.
-[[nodiscard]] bool receive_message(int socket, std::span<std::byte> message,
-                                   std::vector<UniqueFd>& descriptors);
+                                std::span<const int> descriptors = {}) noexcept;
+
+struct ReceivedMessage {
+  std::size_t bytes{0};  // the size that was sent, which may exceed the buffer; 0 if the peer has closed
+  std::vector<UniqueFd> descriptors{};
+  bool lost_descriptors{false};  // the message had more descriptors than were received
+};
+
+// Receives one message into `buffer`, with up to `max_descriptors` (at most kMaxDrives) descriptors. Returns
+// nullopt and sets errno on failure.
+[[nodiscard]] std::optional<ReceivedMessage> receive_message(int socket, std::span<std::byte> buffer,
+                                                             std::size_t max_descriptors);
 
 }  // namespace akv

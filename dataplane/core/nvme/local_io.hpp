@@ -1,4 +1,4 @@
-// A software card's vendor-specific extensions of Retrieve (docs/reference/softcard.md, "Local reads").
+// A software card's vendor-specific extensions of Retrieve and Store (docs/design/local-io.md).
 #pragma once
 
 #include <array>
@@ -18,13 +18,22 @@ inline constexpr std::uint8_t kRetrievePlace = 0x80;      // the card may answer
 // drive that stores a part of the record.
 inline constexpr Status kKvValueLent = 0x7C0;
 
+// Store option. The command transfers no data, and the card copies the value from the ValueSource that the
+// host has sent just before the command. The nth such command on a queue belongs to the nth ValueSource.
+inline constexpr std::uint8_t kStoreLocal = 0x80;
+// Status of a local Store that the card has not started. The host must send the value through the transport.
+inline constexpr Status kKvSourceRefused = 0x7C1;
+// Status of a local Store whose memory has changed, shrunk or stalled. The card has stored nothing. With any
+// other status, the card has stopped reading the memory.
+inline constexpr Status kKvSourceLost = 0x7C2;
+
 inline constexpr std::uint32_t kDriveBlockBytes = 4096;
 // A record that can be lent stores this many leading bytes of the value (the gateway's envelope) at the end
 // of its first drive block. The remaining bytes are then block-aligned, so a drive can transfer them directly
 // into a client's buffer.
 inline constexpr std::uint32_t kValuePrefixBytes = 64;
-// Size of the smallest value that a card lends. For smaller values, the extra messages of a local read take
-// as long as the copies that it avoids.
+// Size of the smallest value that is read or written locally. For smaller values, the extra messages take as
+// long as the copies that they avoid.
 inline constexpr std::uint32_t kMinLentBytes = kValuePrefixBytes + (256U << 10U);
 
 // The location of a lent record, and the size of its value.
@@ -64,9 +73,9 @@ enum class LocalReads : std::uint8_t {
 
 using Token = std::array<std::byte, 16>;  // random
 
-// A card's offer of local reads. It is part of the Identify Namespace data, which only an authenticated host
-// can read. On the Unix socket, the host identifies itself by sending `host_proof`, and the card by sending
-// `card_proof`. The three tokens are set only if `local` is `on`.
+// A card's offer of local reads and writes. It is part of the Identify Namespace data, which only an
+// authenticated host can read. On the Unix socket, the host identifies itself by sending `host_proof`, and
+// the card by sending `card_proof`. The three tokens are set only if `local` is `on`.
 struct LocalOffer {
   static constexpr std::uint64_t kSignature = 0x5344'4145'5256'4B41;  // "AKVREADS"
 
@@ -94,8 +103,24 @@ struct DriveGrant {
   std::uint32_t stripe_bytes{0};
 };
 
+// The host's message that locates the value of a local Store. The value consists of `prefix`, followed by
+// bytes of a file in shared memory.
+//
+// The first attached descriptor is that file, opened read-only. The others are the write ends of two pipes:
+// the fence of this Store, and the fence of the gateway (arena/fence.hpp). The card closes all three after
+// its last access to the file, which tells the gateway, or its clients if it has died, that the bytes may be
+// reused.
+struct ValueSource {
+  static constexpr std::size_t kDescriptors = 3;
+
+  std::array<std::byte, kValuePrefixBytes> prefix{};
+  std::uint64_t offset{0};  // position in the file, in bytes
+  std::uint32_t crc{0};     // CRC-32C of the whole value, including `prefix`
+  std::uint32_t reserved{0};
+};
+
 // Reports that the host has finished reading one drive's part of a lent record. After the DriveRequest, every
-// message from the host is an array of ReturnedPart.
+// message without descriptors is an array of ReturnedPart.
 struct ReturnedPart {
   static constexpr std::size_t kMaxPerMessage = 256;
 

@@ -24,6 +24,8 @@ using nvme::LocalReads;
 
 // Delay before return_parts() retries a send that failed, as it does when the card is not reading its socket.
 constexpr std::chrono::milliseconds kReturnPause{10};
+// Limit on a queue's local writes in flight, each of which needs a descriptor.
+constexpr std::size_t kMaxLocalWrites = 64;
 
 void copy_to_front(const IovecList& data, std::span<const std::byte> bytes) noexcept {
   std::array<iovec, kMaxVectors> pieces{};
@@ -125,31 +127,46 @@ void LocalQueuePair::on_answer(LocalReads outcome) {
 LocalReads LocalQueuePair::receive_drives() {
   watch(-1);
   nvme::DriveGrant grant;
-  auto drives = std::make_shared<std::vector<UniqueFd>>();
-  const bool received = receive_message(socket_.get(), std::as_writable_bytes(std::span(&grant, 1)), *drives);
-  striping_ = {.stripe_bytes = grant.stripe_bytes, .drives = drives->size()};
-  const bool valid = received && grant.card_proof == offer_.card_proof && !drives->empty() &&
+  const auto buffer = std::as_writable_bytes(std::span(&grant, 1));
+  ReceivedMessage message = receive_message(socket_.get(), buffer, kMaxDrives).value_or(ReceivedMessage{});
+  std::vector<UniqueFd>& drives = message.descriptors;
+  striping_ = {.stripe_bytes = grant.stripe_bytes, .drives = drives.size()};
+  const bool is_complete = message.bytes == sizeof grant && !drives.empty() && !message.lost_descriptors;
+  const bool valid = is_complete && grant.card_proof == offer_.card_proof &&
                      std::has_single_bit(grant.stripe_bytes) && grant.stripe_bytes >= kDriveBlockBytes;
-  LocalReads outcome = valid ? LocalReads::on : LocalReads::refused;
-  try {
-    if (valid) reader_ = std::make_shared<DriveReader>(*drives, fence_);
-  } catch (const std::system_error& error) {
-    outcome = is_shortage(error.code().value()) ? LocalReads::refused : LocalReads::no_io_uring;
-    if (outcome == LocalReads::no_io_uring) log_io_uring_unavailable(error);
-  }
+  const LocalReads outcome = valid ? open_reader(drives) : LocalReads::refused;
+  is_granted_ = outcome != LocalReads::refused;
   // Close the received descriptors in the background, because the sender could have passed a descriptor whose
   // close() blocks.
-  if (!reader_) drives->push_back(std::move(socket_));
-  destroy_in_background(std::move(drives));
+  if (!is_granted_) drives.push_back(std::move(socket_));
+  destroy_in_background(std::make_shared<std::vector<UniqueFd>>(std::move(drives)));
   if (reader_) watch(reader_->fd());
   return outcome;
 }
 
+LocalReads LocalQueuePair::open_reader(std::span<const UniqueFd> drives) {
+  try {
+    reader_ = std::make_shared<DriveReader>(drives, fence_);
+    return LocalReads::on;
+  } catch (const std::system_error& error) {
+    if (is_shortage(error.code().value())) return LocalReads::refused;
+    log_io_uring_unavailable(error);
+    return LocalReads::no_io_uring;
+  }
+}
+
 bool LocalQueuePair::submit(const Command& command, std::uint32_t tag) noexcept {
-  const bool has_capacity = asked_.size() + reads_.size() < DriveReader::kMaxReadsPerDrive;
-  Asked asked{.sqe = command.sqe, .data = {}};
-  const bool is_local = command.local && reader_ && has_capacity && is_aligned_for_drives(command.data) &&
-                        asked.data.assign(command.data) && asked.data.bytes() >= nvme::kMinLentBytes;
+  Asked asked{.sqe = command.sqe, .direction = command.direction};
+  const bool is_candidate = (command.local || command.shared) && asked.data.assign(command.data) &&
+                            asked.data.bytes() >= nvme::kMinLentBytes;
+  if (!is_candidate) return transport_->submit(command, tag);
+  return command.shared ? submit_write(command, asked, tag) : submit_read(command, asked, tag);
+}
+
+bool LocalQueuePair::submit_read(const Command& command, const Asked& asked, std::uint32_t tag) {
+  const std::size_t reads = asked_.size() - writes_.size() + reads_.size();
+  const bool is_local =
+      reader_ && reads < DriveReader::kMaxReadsPerDrive && is_aligned_for_drives(command.data);
   if (!is_local) return transport_->submit(command, tag);
   Command for_place = command;
   nvme::add_kv_options(for_place.sqe, nvme::kRetrievePlace);
@@ -158,14 +175,42 @@ bool LocalQueuePair::submit(const Command& command, std::uint32_t tag) noexcept 
   return true;
 }
 
+// The ValueSource is sent first, so that the card finds it when the command arrives.
+bool LocalQueuePair::submit_write(const Command& command, const Asked& asked, std::uint32_t tag) {
+  const auto write = std::make_shared<LocalWrite>(reactor_);
+  const bool is_local = is_granted_ && writes_.size() < kMaxLocalWrites &&
+                        write->send(socket_.get(), fence_, asked.data, *command.shared);
+  if (!is_local) return transport_->submit(command, tag);
+  asked_.emplace(tag, asked);
+  writes_.emplace(tag, write);
+  Command without_data{.sqe = command.sqe};
+  nvme::add_kv_options(without_data.sqe, nvme::kStoreLocal);
+  if (transport_->submit(without_data, tag)) return true;
+  // The card would pair the ValueSource with the next Store, so the connection cannot be used any longer.
+  reactor_.defer([self = shared_from_this()] { self->close("cannot submit a local Store"); });
+  is_granted_ = false;
+  return true;
+}
+
 void LocalQueuePair::on_response(std::uint32_t tag, const Response& response) noexcept {
-  const auto asked = asked_.extract(tag);
-  if (asked.empty()) return listener_.on_response(tag, response);
-  if (!asked.mapped().is_repeated && response.cqe.status() == nvme::kKvValueLent)
-    return start_read(tag, asked.mapped(), nvme::RecordPlace::decode(response.cqe.result64()));
+  const auto entry = asked_.extract(tag);
+  if (entry.empty()) return listener_.on_response(tag, response);
+  const Asked& asked = entry.mapped();
+  if (writes_.contains(tag)) return finish_write(tag, asked, response);
+  if (!asked.is_repeated && response.cqe.status() == nvme::kKvValueLent)
+    return start_read(tag, asked, nvme::RecordPlace::decode(response.cqe.result64()));
   Response from_card = response;
-  if (asked.mapped().is_repeated) from_card.source = Source::card_after_drive_error;
+  if (asked.is_repeated) from_card.path = DataPath::transport_after_local_failure;
   listener_.on_response(tag, from_card);
+}
+
+void LocalQueuePair::finish_write(std::uint32_t tag, const Asked& asked, Response response) {
+  const nvme::Status status = response.cqe.status();
+  if (status != nvme::kKvSourceLost) writes_.erase(tag);
+  if (status == nvme::kKvSourceRefused) return repeat_through_transport(tag, asked);
+  response.path = DataPath::local;
+  listener_.on_response(tag, response);
+  writes_.erase(tag);
 }
 
 void LocalQueuePair::start_read(std::uint32_t tag, const Asked& asked, nvme::RecordPlace place) {
@@ -202,7 +247,7 @@ void LocalQueuePair::on_events(std::uint32_t /*events*/) noexcept {
   if (!closed_) return_parts();
   if (!read) return;
   if (closed_) return read->after_close();
-  if (read->failed) return repeat_through_card(*read);
+  if (read->failed) return repeat_through_transport(read->tag, read->command);
   finish_read(*read);
 }
 
@@ -226,21 +271,20 @@ void LocalQueuePair::finish_read(const Read& read) {
     std::memmove(read.payload.data(), aligned.data(), aligned.size());
   const std::span<std::byte> tail = read.payload.subspan(aligned.size());
   std::memcpy(tail.data(), read.last_blocks.data(), tail.size());
-  Response response{.cqe = {}, .source = Source::drive};
+  Response response{.cqe = {}, .path = DataPath::local};
   response.cqe.set_result64(read.place.value_bytes);
   listener_.on_response(read.tag, response);
 }
 
-// Retries a failed local read as an ordinary Retrieve. The destination buffer may have caused the error, so
-// only the card's own read can show whether the drive is faulty.
-void LocalQueuePair::repeat_through_card(const Read& read) {
-  const IovecList& data = read.command.data;
+// Repeats a command as an ordinary Retrieve or Store. After a failed local read, the destination buffer may
+// have caused the error, so only the card's own read can show whether the drive is faulty.
+void LocalQueuePair::repeat_through_transport(std::uint32_t tag, const Asked& asked) {
   std::array<iovec, kMaxVectors> vectors{};
-  const Command command{.sqe = read.command.sqe,
-                        .direction = Direction::controller_to_host,
-                        .data = std::span(vectors).first(data.slice(0, data.bytes(), vectors))};
-  if (!transport_->submit(command, read.tag)) return transport_->close("cannot repeat a Retrieve");
-  asked_.emplace(read.tag, Asked{.sqe = command.sqe, .data = {}, .is_repeated = true});
+  const Command command{.sqe = asked.sqe,
+                        .direction = asked.direction,
+                        .data = std::span(vectors).first(asked.data.slice(0, asked.data.bytes(), vectors))};
+  if (!transport_->submit(command, tag)) return transport_->close("cannot repeat a command");
+  asked_.emplace(tag, Asked{.sqe = command.sqe, .is_repeated = true});
   transport_->flush();
 }
 
@@ -261,7 +305,14 @@ void LocalQueuePair::return_parts() {
   }
 }
 
-void LocalQueuePair::after_read(std::uint32_t tag, std::function<void()> done) {
+bool LocalQueuePair::is_in_use(std::uint32_t tag) const noexcept {
+  const auto write = writes_.find(tag);
+  return write != writes_.end() ? write->second->is_held() : reads_.contains(tag);
+}
+
+void LocalQueuePair::after_use(std::uint32_t tag, std::function<void()> done) {
+  if (const auto write = writes_.find(tag); write != writes_.end())
+    return write->second->after_release(std::move(done));
   reads_.at(tag)->after_close = std::move(done);
 }
 

@@ -1,4 +1,4 @@
-// An I/O queue pair that reads large values from the drives of a software card on this host.
+// An I/O queue pair to a software card on this host, on which large values bypass the transport.
 #pragma once
 
 #include <cstdint>
@@ -12,6 +12,7 @@
 #include "drive/drive_reader.hpp"
 #include "nvme/local_io.hpp"
 #include "transport/authenticating_queue_pair.hpp"
+#include "transport/local_write.hpp"
 #include "transport/queue_pair.hpp"
 
 namespace akv::transport {
@@ -26,11 +27,13 @@ inline constexpr std::size_t kLocalReadAlignment = 128;
 [[nodiscard]] bool is_aligned_for_drives(std::span<const iovec> data) noexcept;
 
 // For a Retrieve with Command::local set, requests the record's location from the card and reads the record
-// directly from the drives. All other commands pass through to the transport. If a drive read fails, the
-// Retrieve is retried through the card.
+// directly from the drives. For a Store with Command::shared set, lets the card copy the value from shared
+// memory. All other commands pass through to the transport. If a drive read fails or the card refuses a local
+// write, the command is repeated through the transport.
 //
-// A drive read cannot be cancelled, so unlike other queue pairs, this class may still use buffers after
-// on_closed(); see is_reading(). The object keeps itself alive until all of its reads have completed.
+// Neither a drive's read nor the card's copy can be cancelled. Unlike with other queue pairs, buffers may
+// therefore stay in use after on_response() and on_closed(); see is_in_use(). The object keeps itself alive
+// until all of its reads have completed.
 class LocalQueuePair final : public QueuePair,
                              public std::enable_shared_from_this<LocalQueuePair>,
                              private QueuePairListener,
@@ -46,11 +49,14 @@ class LocalQueuePair final : public QueuePair,
   // and `qid` identify.
   void request_drives(const nvme::LocalOffer& offer, std::uint16_t cntlid, std::uint16_t qid,
                       std::function<void(nvme::LocalReads)> report);
-  // Returns true if a drive may still write to the buffers of this command.
-  [[nodiscard]] bool is_reading(std::uint32_t tag) const noexcept { return reads_.contains(tag); }
-  // Calls `done` when the drive read of command `tag` has completed. Requires is_reading(tag), and that the
-  // queue pair has closed.
-  void after_read(std::uint32_t tag, std::function<void()> done);
+  // Returns true once the card has proved its identity on the Unix socket. Local writes need no io_uring, so
+  // they may be possible although local reads are not.
+  [[nodiscard]] bool can_write() const noexcept { return is_granted_; }
+  // Returns true if a drive may still write to the buffers of this command, or the card may still read them.
+  // Call it while on_response() reports the command, or after the queue pair has closed.
+  [[nodiscard]] bool is_in_use(std::uint32_t tag) const noexcept;
+  // Calls `done` when the buffers of command `tag` are free. Requires that is_in_use(tag) has returned true.
+  void after_use(std::uint32_t tag, std::function<void()> done);
 
   void start() override { transport_->start(); }
   [[nodiscard]] bool submit(const Command& command, std::uint32_t tag) noexcept override;
@@ -69,11 +75,12 @@ class LocalQueuePair final : public QueuePair,
 
  private:
   struct Read;
-  // A Retrieve that awaits the card's answer: either a request for the record's location or, if
-  // `is_repeated`, the retry of a failed local read.
+  // A command that awaits the card's answer: a request for a record's location, a local write or, if
+  // `is_repeated`, the retry of either through the transport.
   struct Asked {
-    nvme::Sqe sqe;  // without kRetrievePlace
-    IovecList data;
+    nvme::Sqe sqe;  // without kRetrievePlace and kStoreLocal
+    Direction direction{Direction::none};
+    IovecList data{};
     bool is_repeated{false};
   };
 
@@ -89,11 +96,15 @@ class LocalQueuePair final : public QueuePair,
   void send_request();
   void on_answer(nvme::LocalReads outcome);
   [[nodiscard]] nvme::LocalReads receive_drives();
+  [[nodiscard]] nvme::LocalReads open_reader(std::span<const UniqueFd> drives);
+  [[nodiscard]] bool submit_read(const Command& command, const Asked& asked, std::uint32_t tag);
+  [[nodiscard]] bool submit_write(const Command& command, const Asked& asked, std::uint32_t tag);
+  void finish_write(std::uint32_t tag, const Asked& asked, Response response);
   void start_read(std::uint32_t tag, const Asked& asked, nvme::RecordPlace place);
   // Removes and returns a read whose parts have all completed. Returns null if there is no such read.
   [[nodiscard]] std::unique_ptr<Read> take_completed_read();
   void finish_read(const Read& read);
-  void repeat_through_card(const Read& read);
+  void repeat_through_transport(std::uint32_t tag, const Asked& asked);
   void return_parts();
   void watch(int fd);
 
@@ -101,6 +112,7 @@ class LocalQueuePair final : public QueuePair,
   const int fence_;
   QueuePairListener& listener_;
   bool closed_{false};
+  bool is_granted_{false};
   nvme::LocalOffer offer_;
   nvme::DriveRequest request_;
   Backoff backoff_{std::chrono::milliseconds(200), std::chrono::seconds(30), make_uniform()};
@@ -111,6 +123,7 @@ class LocalQueuePair final : public QueuePair,
   std::shared_ptr<DriveReader> reader_;  // null until the drives have arrived
   std::map<std::uint32_t, Asked> asked_;
   std::map<std::uint32_t, std::unique_ptr<Read>> reads_;
+  std::map<std::uint32_t, std::shared_ptr<LocalWrite>> writes_;
   std::shared_ptr<LocalQueuePair> self_;  // keeps this object alive while reads are in flight
   std::vector<nvme::ReturnedPart> unreturned_;
   TimerId retry_timer_{0};  // retries send_request() or, once the drives have arrived, return_parts()

@@ -16,6 +16,7 @@
 #include "base/address.hpp"
 #include "base/dma_memory.hpp"
 #include "base/reactor.hpp"
+#include "base/shared_location.hpp"
 #include "base/socket_options.hpp"
 #include "nvme/command.hpp"
 #include "transport/iovec_list.hpp"
@@ -57,16 +58,24 @@ struct QueuePairConfig {
   Authentication authentication{};
 };
 
+// The part of a Store's data that follows the value's prefix, if that part lies in shared memory.
+struct SharedPayload {
+  SharedLocation location;
+  std::uint32_t crc{0};  // CRC-32C
+};
+
 struct Command {
   nvme::Sqe sqe;  // the queue pair sets command id, flags and SGL
   Direction direction{Direction::none};
   std::span<const iovec>
       data{};  // the vectors are copied; the buffers must live until completion or on_closed()
-  bool must_be_in_capsule{false};  // ignore the in-capsule size limit (for Connect)
-  bool local{false};               // a Retrieve that LocalQueuePair may read from the drives
+  bool must_be_in_capsule{false};         // ignore the in-capsule size limit (for Connect)
+  bool local{false};                      // a Retrieve that LocalQueuePair may read from the drives
+  std::optional<SharedPayload> shared{};  // set for a Store that LocalQueuePair may pass by reference
 };
 
-enum class Source : std::uint8_t { card, drive, card_after_drive_error };
+// How a command's data has travelled.
+enum class DataPath : std::uint8_t { transport, local, transport_after_local_failure };
 
 struct Response {
   nvme::Cqe cqe;
@@ -75,7 +84,7 @@ struct Response {
   bool synthetic{false};  // built from the C2HData SUCCESS flag, so DW0 and DW1 are invalid
   // A C2H data digest did not match. The status is then always an error.
   bool wrong_digest{false};
-  Source source{Source::card};
+  DataPath path{DataPath::transport};
 };
 
 // Callbacks run on the queue pair's thread. They may call submit() and close() unless noted, but must not

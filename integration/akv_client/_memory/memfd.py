@@ -38,6 +38,9 @@ def create_sealed(name: str, size: int) -> int:
     try:
         os.ftruncate(fd, size)
         fcntl.fcntl(fd, _F_ADD_SEALS, _F_SEAL_SHRINK)
+        # A card of another user must not be able to reopen its read-only descriptor for writing.
+        with contextlib.suppress(OSError):
+            os.fchmod(fd, 0o644)
     except BaseException:
         os.close(fd)
         raise

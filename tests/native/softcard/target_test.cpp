@@ -384,15 +384,15 @@ TEST_P(ThreadedTarget, ShutsDownUnderLoad) {
 std::size_t count_drives(const nvme::LocalOffer& offer, const nvme::DriveRequest& request,
                          std::span<const UniqueFd> attached = {}) {
   const UniqueFd socket = connect_local(offer.socket);
-  EXPECT_TRUE(send_message(socket.get(), nvme::wire_bytes(request), attached));
+  EXPECT_TRUE(send_message(socket.get(), nvme::wire_bytes(request), numbers_of(attached)));
   pollfd answered{socket.get(), POLLIN, 0};
   EXPECT_EQ(::poll(&answered, 1, 60'000), 1);
   nvme::DriveGrant grant;
-  std::vector<UniqueFd> drives;
-  if (receive_message(socket.get(), std::as_writable_bytes(std::span(&grant, 1)), drives)) {
-    EXPECT_EQ(grant.card_proof, offer.card_proof);
-  }
-  return drives.size();
+  const auto message =
+      receive_message(socket.get(), std::as_writable_bytes(std::span(&grant, 1)), kMaxDrives);
+  if (!message || message->bytes == 0) return 0;
+  EXPECT_EQ(grant.card_proof, offer.card_proof);
+  return message->descriptors.size();
 }
 
 TEST_P(ThreadedTarget, PassesItsDrivesOnlyForTheProofOfAConnectedQueue) {

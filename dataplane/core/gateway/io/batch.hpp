@@ -46,7 +46,7 @@ enum class Outcome : std::uint8_t {
   deadline,       // the deadline passed before the command was sent
   cancelled,      // by CANCEL, or because the session closed or its client exited
   quarantined,    // a command of an earlier, finished request may still access the buffer
-  memory_lost,    // the client truncated the file behind the buffer, or the heap is exhausted
+  memory_lost,    // the client's memory shrank, changed or stalled, or the heap is exhausted
   rate_limited,   // the namespace exceeded its write rate
 };
 

@@ -62,6 +62,8 @@ Outcome to_outcome(card::IoStatus status) noexcept {
       return Outcome::disconnected;
     case card::IoStatus::withdrawn:
       return Outcome::cancelled;
+    case card::IoStatus::source_lost:
+      return Outcome::memory_lost;
     case card::IoStatus::error:
       break;
   }
@@ -157,6 +159,9 @@ class CardChannel::PooledCommand final : public Command {
   [[nodiscard]] bool withdrawn() const noexcept override { return entry().lease_revoked(); }
   void restarted() noexcept override { checksum.reset(); }
   void sending() noexcept override { seal_put(*this); }
+  [[nodiscard]] std::optional<std::uint32_t> shared_crc() const noexcept override {
+    return payload_crc(*this);
+  }
   void arrived(std::uint32_t received) noexcept override {
     if (target.batch->op == Op::get && !entry().resolved()) checksum_received(*this, received);
   }
@@ -216,8 +221,8 @@ void CardChannel::cancel(const std::shared_ptr<Batch>& batch, Outcome reason) {
   poll_.request();
 }
 
-// Unmaps the regions of disconnected clients that a local read is still using after the connection to its
-// card has closed. Otherwise one hung read would keep all of a dead engine's shared memory allocated, and
+// Unmaps the regions of disconnected clients that a detached local read or write is still using.
+// Otherwise one hung read would keep all of a dead engine's shared memory allocated, and
 // unavailable to the restarted engine.
 void CardChannel::discard_abandoned_regions() {
   for (const auto& command : pool_) {
@@ -351,7 +356,7 @@ void CardChannel::leave_lane(const Command& command) noexcept {
   lane.bytes -= window_share(command, context_.limits);
 }
 
-// Called when the command's connection has closed, but a drive still uses the command's buffer. Stops
+// Called when the command has ended, but a drive or the card still uses the command's buffer. Stops
 // counting the command as in flight, so that it does not reduce the capacity of the card's next connection.
 void CardChannel::on_detached(Command& command) noexcept {
   leave_lane(command);

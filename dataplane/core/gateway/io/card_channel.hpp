@@ -108,7 +108,7 @@ class CardChannel {
   std::vector<std::unique_ptr<PooledCommand>> pool_;
   std::vector<Command*> free_commands_;
   Command* blocked_{nullptr};      // prepared, but the card's queue was full
-  std::uint32_t detached_{0};      // commands whose connection closed while a drive still uses their buffers
+  std::uint32_t detached_{0};      // ended commands whose buffers a drive or the card still uses
   std::uint32_t long_lookups_{0};  // unfinished batches that have long_lookup set
   TransferPause pause_;
   TimerId retry_timer_{0};

@@ -59,7 +59,8 @@ class Command : public card::IoRequest {
     data = {};
     store_options = 0;
     caller_verifies = false;
-    fenced = false;
+    fenced = entry().region != nullptr && entry().region->lease().fenced();
+    shared.reset();
     key = card_key(fragment);
   }
   [[nodiscard]] kv::CardKey card_key(std::uint16_t index) const {
@@ -76,6 +77,9 @@ class Command : public card::IoRequest {
     vectors_ = {iovec{envelope.data(), envelope.size()}, iovec{payload.data(), payload.size()}};
     headroom = entry().headroom && payload.data() == entry().buffer.data() ? kv::kEnvelopeBytes : 0;
     data = std::span(vectors_).first(payload.empty() ? 1 : 2);
+  }
+  [[nodiscard]] std::span<const std::byte> payload() const noexcept {
+    return {static_cast<const std::byte*>(vectors_[1].iov_base), vectors_[1].iov_len};
   }
   // The part of value() that belongs to `fragment`.
   [[nodiscard]] std::span<std::byte> fragment_payload() const noexcept {
@@ -107,6 +111,8 @@ class Command : public card::IoRequest {
 // before the data is sent. The envelope stays zeroed if the cipher fails or the client's buffer is no longer
 // valid.
 void seal_put(Command& command);
+// Implements IoRequest::shared_crc() for a Store that seal_put() has handled.
+[[nodiscard]] std::optional<std::uint32_t> payload_crc(const Command& command) noexcept;
 [[nodiscard]] Outcome complete_put(Command& command, Outcome result, const card::IoResult& details);
 
 [[nodiscard]] Outcome prepare_get(Command& command, std::uint32_t max_value_bytes);

@@ -119,7 +119,6 @@ Outcome prepare_get(Command& command, std::uint32_t max_value_bytes) {
   BatchEntry& entry = command.entry();
   if (command.fragment == 0) entry.mismatch = kv::Mismatch::none;
   command.caller_verifies = entry.get_step != GetStep::recheck;
-  command.fenced = entry.region != nullptr && entry.region->lease().fenced();
   return Outcome::pending;
 }
 

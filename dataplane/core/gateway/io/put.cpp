@@ -60,10 +60,18 @@ std::optional<kv::Envelope> first_envelope(const Command& command, std::uint16_t
                       .link = entry.link};
 }
 
+// Makes `command` a Store of `payload`. A card on this host may copy the payload from the client's memory,
+// unless that memory holds the plaintext of encrypted values.
+void prepare_store(Command& command, std::span<std::byte> payload) {
+  command.set_op(card::IoOp::store);
+  command.set_payload(payload);
+  const arena::Region* const region = command.entry().region;
+  if (region != nullptr && !command.keyspace().encrypted()) command.shared = region->locate(payload);
+}
+
 void prepare_fragment(Command& command) {
   const Fragments& fragments = *command.entry().fragments;
-  command.set_op(card::IoOp::store);
-  command.set_payload(command.fragment_payload());
+  prepare_store(command, command.fragment_payload());
   kv::Envelope envelope = fragments.first;
   envelope.fragment_index = command.fragment;
   // Each envelope links to a parent, forming a chain from the previous block through fragments 1, 2, ... to
@@ -160,9 +168,8 @@ Outcome prepare_put(Command& command, std::uint32_t max_value_bytes) {
   } else if (!allocate_ciphertext(command)) {
     return Outcome::memory_lost;
   } else if (split->count() == 1) {
-    command.set_op(card::IoOp::store);
+    prepare_store(command, command.value());
     if (entry.put_step == PutStep::store_if_new) command.store_options = nvme::kStoreOnlyIfKeyIsNew;
-    command.set_payload(command.value());
     // Seal an encrypted value here, instead of when the command is sent. If the entry fails in between,
     // entry.ciphertext is reset, and value() then returns the client's buffer instead of the command's
     // payload.
@@ -187,6 +194,16 @@ Outcome prepare_put(Command& command, std::uint32_t max_value_bytes) {
 void seal_put(Command& command) {
   if (command.op != card::IoOp::store || command.envelope != kv::EnvelopeBytes{}) return;
   if (const auto envelope = first_envelope(command, 1)) command.envelope = kv::encode(*envelope);
+}
+
+// The envelope of a fragment has only the checksum of the whole value, so a fragment is checksummed again.
+// As in first_envelope(), the client is checked afterwards.
+std::optional<std::uint32_t> payload_crc(const Command& command) noexcept {
+  kv::Envelope envelope;
+  if (kv::decode(command.envelope, envelope) != kv::Mismatch::none) return std::nullopt;
+  if (envelope.fragment_count == 1) return envelope.value_crc;
+  const std::uint32_t crc = crc32c(command.payload());
+  return confirm_source(command.entry()) ? std::optional(crc) : std::nullopt;
 }
 
 Outcome complete_put(Command& command, Outcome result, const card::IoResult& details) {

@@ -1,0 +1,104 @@
+#include "softcard/transport/source_copier.hpp"
+
+#include <fcntl.h>
+#include <unistd.h>
+
+#include <algorithm>
+#include <system_error>
+#include <utility>
+
+#include "base/crc32c.hpp"
+#include "base/helper_thread.hpp"
+
+namespace akv::softcard {
+namespace {
+
+// Each part of a value is checksummed while that part is still in the core's cache.
+constexpr std::size_t kCopyStepBytes = std::size_t{256} << 10U;
+constexpr std::size_t kMaxCopyThreads = 64;
+
+bool copy_and_verify(const LocalSource& source, std::span<std::byte> to) noexcept {
+  const int file = source.descriptors.front().get();
+  const bool is_shared_memory = ::fcntl(file, F_GET_SEALS) >= 0;
+  if (!is_shared_memory) return false;
+  std::ranges::copy(source.value.prefix, to.begin());
+  Crc32c crc;
+  crc.update(source.value.prefix);
+  const auto payload = to.subspan(nvme::kValuePrefixBytes);
+  for (std::size_t copied = 0; copied < payload.size(); copied += kCopyStepBytes) {
+    const auto part = payload.subspan(copied, std::min(kCopyStepBytes, payload.size() - copied));
+    const auto bytes =
+        ::pread(file, part.data(), part.size(), static_cast<off_t>(source.value.offset + copied));
+    if (std::cmp_not_equal(bytes, part.size())) return false;
+    crc.update(part);
+  }
+  return crc.value() == source.value.crc;
+}
+
+}  // namespace
+
+SourceCopier::SourceCopier(std::size_t max_sources) : max_sources_(max_sources) {
+  threads_.reserve(kMaxCopyThreads);
+  threads_.emplace_back([this] { run(); });
+}
+
+SourceCopier::~SourceCopier() {
+  const std::lock_guard lock(mutex_);
+  stopping_ = true;
+  posted_.notify_all();
+}
+
+bool SourceCopier::has_capacity() const {
+  const std::lock_guard lock(mutex_);
+  const bool is_stalled = !running_.empty() && Clock::now() - running_.front() >= kStallTimeout;
+  return !is_stalled && std::cmp_less_equal(held_.use_count(), max_sources_);
+}
+
+std::shared_ptr<LocalSource> SourceCopier::hold(LocalSource source) {
+  auto owner = std::make_shared<std::pair<std::shared_ptr<void>, LocalSource>>(held_, std::move(source));
+  LocalSource* const held = &owner->second;
+  return {held, [this, owner = std::move(owner)](const LocalSource* dropped) mutable {
+            if (!dropped->descriptors.empty()) post([garbage = std::move(owner)] {});
+          }};
+}
+
+void SourceCopier::copy(std::shared_ptr<LocalSource> source, std::span<std::byte> to,
+                        std::function<void(bool)> done) {
+  post([source = std::move(source), to, done = std::move(done)] {
+    const bool is_intact = copy_and_verify(*source, to);
+    source->descriptors.clear();
+    done(is_intact);
+  });
+}
+
+// Starts a thread if all threads are busy, so that a task does not wait behind a stalled copy.
+void SourceCopier::post(std::function<void()> task) {
+  const std::lock_guard lock(mutex_);
+  tasks_.push_back(std::move(task));
+  posted_.notify_one();
+  const bool has_idle_thread = running_.size() + tasks_.size() <= threads_.size();
+  if (has_idle_thread || stopping_ || threads_.size() == kMaxCopyThreads) return;
+  try {
+    threads_.emplace_back([this] { run(); });
+  } catch (const std::system_error&) {
+    return;  // the existing threads run the task
+  }
+}
+
+void SourceCopier::run() {
+  become_helper_thread("akv-local-copy");
+  std::unique_lock lock(mutex_);
+  while (true) {
+    posted_.wait(lock, [this] { return stopping_ || !tasks_.empty(); });
+    if (tasks_.empty()) return;
+    auto task = std::move(tasks_.front());
+    tasks_.pop_front();
+    const auto entry = running_.insert(running_.end(), Clock::now());
+    lock.unlock();
+    std::exchange(task, nullptr)();
+    lock.lock();
+    running_.erase(entry);
+  }
+}
+
+}  // namespace akv::softcard

@@ -1,0 +1,68 @@
+// Copies the values of local writes out of the clients' shared memory (docs/design/local-io.md).
+#pragma once
+
+#include <chrono>
+#include <condition_variable>
+#include <cstddef>
+#include <deque>
+#include <functional>
+#include <list>
+#include <memory>
+#include <mutex>
+#include <span>
+#include <thread>
+#include <vector>
+
+#include "base/clock.hpp"
+#include "base/unique_fd.hpp"
+#include "nvme/local_io.hpp"
+
+namespace akv::softcard {
+
+// A ValueSource that a gateway has sent, with its descriptors.
+struct LocalSource {
+  nvme::ValueSource value;
+  std::vector<UniqueFd> descriptors;
+};
+
+// A client controls the memory of its values, so only this class accesses that memory, and only with pread()
+// on threads of its own. The card thus cannot fault on the memory or be charged for it, and neither a
+// connection nor a drive waits for it. Thread-safe.
+class SourceCopier {
+ public:
+  // A copy that takes longer has stalled. Copying the largest value normally takes a few milliseconds.
+  static constexpr std::chrono::seconds kStallTimeout{1};
+
+  // `max_sources` limits the sources that are held at once. Throws std::system_error.
+  explicit SourceCopier(std::size_t max_sources);
+  // Waits for the copies. Requires that no other object holds a source.
+  ~SourceCopier();
+  SourceCopier(const SourceCopier&) = delete;
+  SourceCopier& operator=(const SourceCopier&) = delete;
+
+  // Returns false if too many sources are held, or while a copy is stalled. Further copies might stall too,
+  // and each would keep a thread and a buffer.
+  [[nodiscard]] bool has_capacity() const;
+  // Counts `source` as held until the result is destroyed. Its descriptors are then closed in the background,
+  // because closing the last descriptor of a file frees all of the file's memory, which can take seconds.
+  [[nodiscard]] std::shared_ptr<LocalSource> hold(LocalSource source);
+  // Fills `to` with the value, closes the source's descriptors, and then calls `done` on another thread.
+  // `is_intact` is true if the copy is complete and has the checksum that the gateway computed.
+  void copy(std::shared_ptr<LocalSource> source, std::span<std::byte> to,
+            std::function<void(bool is_intact)> done);
+
+ private:
+  void post(std::function<void()> task);
+  void run();
+
+  const std::size_t max_sources_;
+  const std::shared_ptr<void> held_{std::make_shared<char>()};  // each held source has a reference
+  mutable std::mutex mutex_;                                    // guards the members below
+  std::condition_variable posted_;
+  std::deque<std::function<void()>> tasks_;
+  std::list<TimePoint> running_;  // the start times of the running tasks, oldest first
+  bool stopping_{false};
+  std::vector<std::jthread> threads_;
+};
+
+}  // namespace akv::softcard
