@@ -26,7 +26,7 @@ _CONNECT_SECONDS = 1.0
 # - nine for each of 1,024 sessions: the socket, the arena, a pidfd, both ends of the release socket (see
 #   core/arena/lease.hpp), and four descriptors passed by the client;
 # - 1,024 sockets that are being closed;
-# - two for each of 4,096 mappings: its file, for local writes, and a release socket that outlives its session;
+# - two for each of 4,096 mappings: its file, and a release socket that outlives its session;
 # - one for each pair of a card and a worker, with 64 of each;
 # - a reserve for admin queues, logs and the control socket.
 REQUIRED_DESCRIPTORS = 23_552

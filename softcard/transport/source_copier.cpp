@@ -30,7 +30,7 @@ bool copy_and_verify(const LocalSource& source, std::span<std::byte> to) noexcep
     const auto bytes =
         ::pread(file, part.data(), part.size(), static_cast<off_t>(source.value.offset + copied));
     if (std::cmp_not_equal(bytes, part.size())) return false;
-    crc.update(part);
+    crc.update_cached(part);
   }
   return crc.value() == source.value.crc;
 }

@@ -17,11 +17,15 @@ class Crc32c {
     while (!bytes.empty()) {
       const auto chunk = bytes.first(std::min(bytes.size(), kChunkBytes));
       prefetch(bytes.subspan(chunk.size()));
-      // ISA-L takes a non-const pointer but does not write through it.
-      auto* data = const_cast<unsigned char*>(reinterpret_cast<const unsigned char*>(chunk.data()));
-      state_ = crc32_iscsi(data, static_cast<int>(chunk.size()), state_);
+      update_cached(chunk);
       bytes = bytes.subspan(chunk.size());
     }
+  }
+  // Like update(), but faster for bytes that are in the core's cache. Requires less than 2 GiB.
+  void update_cached(std::span<const std::byte> bytes) noexcept {
+    // ISA-L takes a non-const pointer but does not write through it.
+    auto* data = const_cast<unsigned char*>(reinterpret_cast<const unsigned char*>(bytes.data()));
+    state_ = crc32_iscsi(data, static_cast<int>(bytes.size()), state_);
   }
   [[nodiscard]] std::uint32_t value() const noexcept { return ~state_; }
 

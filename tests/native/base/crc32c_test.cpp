@@ -1,6 +1,7 @@
 #include <gtest/gtest.h>
 
 #include <array>
+#include <vector>
 
 #include "base/bytes.hpp"
 #include "base/crc32c.hpp"
@@ -22,6 +23,17 @@ TEST(Crc32c, IncrementalMatchesOneShot) {
   crc.update({});
   crc.update(as_byte_span("56789"));
   EXPECT_EQ(crc.value(), 0xE3069283U);
+}
+
+TEST(Crc32c, CombinesTheChecksumsOfTwoParts) {
+  std::vector<std::byte> message((std::size_t{1} << 20U) + 77);
+  for (std::size_t index = 0; index < message.size(); ++index)
+    message[index] = static_cast<std::byte>(index * index >> 3U);
+  for (const std::size_t cut : {std::size_t{0}, std::size_t{64}, message.size() - 1, message.size()}) {
+    const auto second = std::span(message).subspan(cut);
+    EXPECT_EQ(crc32c_combine(crc32c(std::span(message).first(cut)), crc32c(second), second.size()),
+              crc32c(message));
+  }
 }
 
 }  // namespace

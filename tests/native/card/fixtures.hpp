@@ -139,6 +139,7 @@ class Request final : public IoRequest {
   bool withdraw{false};
   // Called before a store's data is read.
   std::function<void()> on_sending;
+  std::optional<std::uint32_t> payload_crc;  // the result of shared_crc()
   // Copy of the data at each arrived() call. Read it only after completion.
   std::vector<std::byte> seen;
 
@@ -159,6 +160,7 @@ class Request final : public IoRequest {
     }
     if (on_sending) on_sending();
   }
+  [[nodiscard]] std::optional<std::uint32_t> shared_crc() const noexcept override { return payload_crc; }
   void arrived(std::uint32_t count) noexcept override {
     const std::lock_guard lock(mutex_);
     EXPECT_EQ(op, IoOp::retrieve);
