@@ -85,6 +85,7 @@ def test_server_reports_its_state_and_keeps_blocks_when_a_drive_is_added(
             and json.loads(subprocess.check_output([*control, "stats"]))["io_engine"] == "io_uring"
         ):
             assert checks["local-reads"]["text"].startswith("on")
+            assert checks["local-writes"]["text"].startswith("on")
 
         assert printed_command(server, "status")["cards"][0]["serial"] == usage["xdp_serial"]
         assert run_akv("namespace", "clear", "other", "--dir", short_path) == 0

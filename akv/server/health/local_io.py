@@ -1,9 +1,9 @@
-"""The check for local reads, in which the gateway reads directly from the cards' drives."""
+"""The checks for local reads and writes, in which large values bypass TCP (docs/design/local-io.md)."""
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
 from akv.v1.dataplane_pb2 import CardStatus
@@ -11,8 +11,10 @@ from controlplane.base.throughput import LOCAL_WORKER_RATE, MIN_LOCAL_READ_BYTES
 from controlplane.base.units import format_bytes
 from controlplane.cluster.doctor.findings import Finding, ok, warning
 
-_NAME = "local-reads"
+_READS, _WRITES = "local-reads", "local-writes"
 _ON = "on"
+# The states of local reads in which the gateway has the card's socket, which is all that local writes need.
+_WRITABLE = (_ON, "no-io-uring", "stuck")
 _EXPECTED = {
     "remote": "the card is on another host, or in another network namespace",
     "unsupported": "it is a hardware card, or keeps its blocks in memory",
@@ -74,17 +76,12 @@ class _Gets:
 
 def check_local_reads(cards: Sequence[CardStatus]) -> list[Finding]:
     """Return one finding per local-read state among the cards. Cards that have not connected are omitted."""
-    by_state: defaultdict[str, list[CardStatus]] = defaultdict(list)
-    for card in cards:
-        if card.local_reads:
-            by_state[card.local_reads].append(card)
-    findings = []
-    for state, group in by_state.items():
-        finding = _check_use(_Gets.of(group)) if state == _ON else _check_off(state)
-        if len(group) < len(cards):
-            finding = replace(finding, text=f"{', '.join(card.serial for card in group)}: {finding.text}")
-        findings.append(finding)
-    return findings
+    return _check_each_state(cards, _check_reads)
+
+
+def check_local_writes(cards: Sequence[CardStatus]) -> list[Finding]:
+    """Like `check_local_reads`, which also reports the fix if local writes are unexpectedly off."""
+    return _check_each_state(cards, _check_writes)
 
 
 def worker_rate(cards: Sequence[CardStatus]) -> float:
@@ -98,26 +95,58 @@ def worker_rate(cards: Sequence[CardStatus]) -> float:
     return LOCAL_WORKER_RATE if all_on and mostly_local else WORKER_RATE
 
 
-def _check_off(state: str) -> Finding:
+def _check_each_state(
+    cards: Sequence[CardStatus], check: Callable[[str, Sequence[CardStatus]], Finding]
+) -> list[Finding]:
+    by_state: defaultdict[str, list[CardStatus]] = defaultdict(list)
+    for card in cards:
+        if card.local_reads:
+            by_state[card.local_reads].append(card)
+    findings = []
+    for state, group in by_state.items():
+        finding = check(state, group)
+        if len(group) < len(cards):
+            finding = replace(finding, text=f"{', '.join(card.serial for card in group)}: {finding.text}")
+        findings.append(finding)
+    return findings
+
+
+def _check_writes(state: str, cards: Sequence[CardStatus]) -> Finding:
+    if state not in _WRITABLE:
+        return ok(_WRITES, "off, for the same reason as local reads")
+    written = sum(card.metrics.get("written_bytes_total", 0) for card in cards)
+    local = sum(card.metrics.get("local_written_bytes_total", 0) for card in cards)
+    if not written:
+        return ok(_WRITES, "on")
+    text = f"on, for {format_bytes(local)} of {format_bytes(written)}"
+    if local >= written / 2:
+        return ok(_WRITES, text)
+    minimum = format_bytes(MIN_LOCAL_READ_BYTES)
+    return ok(_WRITES, f"{text}; the other values were below {minimum}, encrypted or not in shared memory")
+
+
+def _check_reads(state: str, cards: Sequence[CardStatus]) -> Finding:
+    if state == _ON:
+        return _check_use(_Gets.of(cards))
     if state in _EXPECTED:
-        return ok(_NAME, f"off, because {_EXPECTED[state]}")
+        return ok(_READS, f"off, because {_EXPECTED[state]}")
     cause, fix = _PROBLEMS.get(state, (f"its state is {state}", _UNKNOWN_FIX))
-    return warning(_NAME, f"off, so restores need more CPU: {cause}", fix)
+    return warning(_READS, f"off, so restores need more CPU: {cause}", fix)
 
 
 def _check_use(gets: _Gets) -> Finding:
     if not gets.total:
-        return ok(_NAME, "on")
+        return ok(_READS, "on")
     text = f"on, for {gets.local:,} of {gets.total:,} GETs"
     if gets.failed > gets.large / 10:
         fix = "check the drives in `dmesg`, and the gateway's limit on threads"
-        return warning(_NAME, f"{text}; {gets.failed:,} failed, and were repeated through the card", fix)
+        return warning(_READS, f"{text}; {gets.failed:,} failed, and were repeated through the card", fix)
     if gets.unaligned > gets.large / 2:
         fix = "let the client's buffers start at multiples of 4,096 bytes"
-        return warning(_NAME, f"{text}; most large values have unaligned buffers", fix)
+        return warning(_READS, f"{text}; most large values have unaligned buffers", fix)
     if gets.small > gets.total / 2:
         minimum = format_bytes(MIN_LOCAL_READ_BYTES)
-        return ok(_NAME, f"{text}; most values are below {minimum}, and are read through the card")
+        return ok(_READS, f"{text}; most values are below {minimum}, and are read through the card")
     if gets.other > gets.large / 2:
-        return ok(_NAME, f"{text}; most were not in shared memory, or exceeded a limit")
-    return ok(_NAME, text)
+        return ok(_READS, f"{text}; most were not in shared memory, or exceeded a limit")
+    return ok(_READS, text)

@@ -1,10 +1,10 @@
-"""`doctor` on local reads."""
+"""`doctor` on local reads and writes."""
 
 from __future__ import annotations
 
 import pytest
 
-from akv.server.health.local_reads import check_local_reads, worker_rate
+from akv.server.health.local_io import check_local_reads, check_local_writes, worker_rate
 from akv.v1.dataplane_pb2 import CardStatus
 from controlplane.base.throughput import LOCAL_WORKER_RATE, WORKER_RATE
 from tests.support.paths import REPO_ROOT
@@ -53,6 +53,25 @@ def test_the_main_reason_for_skipped_gets_is_named(counts: dict[str, int], resul
     [finding] = check_local_reads([card("on", "A", **counts)])
     assert finding.result == result
     assert hint in finding.text
+
+
+@pytest.mark.parametrize(
+    ("state", "is_on"),
+    [("on", True), ("no-io-uring", True), ("stuck", True), ("buffered", False), ("refused", False)],
+)
+def test_local_writes_need_only_the_cards_socket(state: str, is_on: bool) -> None:
+    [finding] = check_local_writes([card(state)])
+    assert (finding.name, finding.result) == ("local-writes", "ok")
+    assert finding.text.startswith("on") is is_on
+
+
+@pytest.mark.parametrize(("local_mib", "is_explained"), [(3, False), (1, True)])
+def test_share_of_local_writes_is_shown(local_mib: int, is_explained: bool) -> None:
+    status = card("on", written_bytes=local_mib << 20)
+    status.metrics["written_bytes_total"] = 4 << 20
+    [finding] = check_local_writes([status])
+    assert finding.text.startswith(f"on, for {local_mib} MiB of 4 MiB")
+    assert ("encrypted" in finding.text) is is_explained
 
 
 def test_workers_count_as_faster_only_while_most_reads_are_local() -> None:
