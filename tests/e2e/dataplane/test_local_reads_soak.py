@@ -1,4 +1,4 @@
-"""Two tenants read a full, churning card locally, while its gateways, its clients and the card are killed.
+"""Two tenants read and write a full card locally, while drives hang and every process is killed.
 
 AKV_LOCAL_FAULTS and AKV_FAULT_SEED set the count and the seed. `make soak` runs more, with a new seed.
 """
@@ -75,6 +75,7 @@ class Soak:
         self._drives = rig.loop_devices(DRIVES)
         # The card writes at full speed, so it can overtake a gateway's read.
         self._throttles = [rig.throttle(self._drives) for _ in range(2)]
+        self._card_throttle = rig.throttle(self._drives[:1])
         self._card = self._start_card(None)
         secrets = write_secrets(rig.directory)
         self._gateways = [
@@ -95,6 +96,7 @@ class Soak:
     def run(self) -> None:
         kinds = [self._kill_gateway] * 3 + [self._kill_card] * 2 + [self._kill_reader] * 2
         kinds += [self._stop_gateway, self._stop_card, self._kill_gateway_and_card_during_a_hang]
+        kinds += [self._kill_all_while_a_write_hangs] * 2
         faults = [kinds[number % len(kinds)] for number in range(FAULTS)]
         self._random.shuffle(faults)
         self._wait_evictions(1)
@@ -147,6 +149,18 @@ class Soak:
         self._throttles[index].limit(bytes_per_s=READ_RATE)
         self._restart_gateway(index)
 
+    def _kill_all_while_a_write_hangs(self, index: int) -> None:
+        """One drive hangs for the card, and its writes end only after all processes have died."""
+        self._card_throttle.limit(bytes_per_s=1)
+        wait_until(lambda: self._card.stats()["receive_bytes"] > 0, "a write waits for the drive")
+        self._kill_reader(index)
+        self._kill_gateway(index)
+        self._count_card()
+        kill_without_waiting(self._card)
+        self._card_throttle.limit()
+        self._card.kill()
+        self._card = self._start_card(self._card)
+
     def _finish(self) -> None:
         self._wait_hits(self._readers)
         self._check_killed_readers()
@@ -161,7 +175,9 @@ class Soak:
         self._count_card()
 
     def _start_card(self, replaces: Card | None) -> Card:
-        return self._rig.card(self._drives, "--max-value=1M", replaces=replaces)
+        return self._rig.card(
+            self._drives, "--max-value=1M", replaces=replaces, launcher=self._card_throttle.launcher
+        )
 
     def _start_reader(self, gateway: Dataplane, tenant: Tenant) -> None:
         self._readers.append(Reader(gateway, tenant, self._random.getrandbits(32)))
@@ -179,7 +195,8 @@ class Soak:
 
     def _count_card(self) -> None:
         stats = self._card.stats()
-        self.totals += Counter({name: stats[name] for name in ("retrieves_lent", "bytes_stored", "corrupt")})
+        names = ("retrieves_lent", "stores_local", "bytes_stored", "corrupt")
+        self.totals += Counter({name: stats[name] for name in names})
 
     def _sum(self, name: str) -> int:
         return sum(reader.totals()[name] for reader in self._readers)
@@ -230,5 +247,6 @@ def test_no_wrong_foreign_or_late_byte(rig: Rig) -> None:
     assert totals["corrupt"] == 0
     assert totals["bytes_stored"] > 3 * CARD_BYTES
     assert totals["retrieves_lent"] > totals["hits"] / 2
+    assert totals["stores_local"] * MIB > totals["bytes_stored"] / 2
     assert totals["kills_during_reads"] > totals["kills"] / 2
     assert totals["quarantined"] > totals["kills"]
