@@ -12,7 +12,16 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from bench.agents.clock import Clock
 from bench.agents.links import Link, Route, Server
-from bench.restore.report import CARD, CLIENT, GATEWAY, LOCAL_READ, STORE, TCP_READ, published_cpu
+from bench.restore.report import (
+    CARD,
+    CLIENT,
+    GATEWAY,
+    LOCAL_READ,
+    LOCAL_WRITE,
+    TCP_READ,
+    TCP_WRITE,
+    published_cpu,
+)
 
 # The CPU seconds per GB for copying a peer's value into the gateway's memory, before the value is stored.
 _COPY_CPU = 0.23
@@ -83,9 +92,11 @@ class Gateway:
         if not self.own:
             raise ValueError("a server has no card; simulate at least as many cards as engines")
         self.reads = {card: _read_route(card, server) for card in cards.all}
-        store_cpu = published_cpu(STORE, CLIENT, GATEWAY, CARD)
+        store_cpu = published_cpu(LOCAL_WRITE, CLIENT, GATEWAY, CARD)
         self.writes = {card: Route({card.writes: 1, server.cpu: store_cpu}) for card in self.own}
-        self._copies = Route({self.own[0].writes: 1, server.cpu: store_cpu + _COPY_CPU}, _COPY_WEIGHT)
+        # A copy is in the gateway's own memory, so it is written over TCP.
+        copy_cpu = published_cpu(TCP_WRITE, CLIENT, GATEWAY, CARD) + _COPY_CPU
+        self._copies = Route({self.own[0].writes: 1, server.cpu: copy_cpu}, _COPY_WEIGHT)
         self._pending_copies: dict[bytes, int] = {}
         self._max_pending_bytes = MAX_PENDING_COPY_BYTES / scale
 

@@ -34,7 +34,7 @@ class BareLoop:
 
     Args:
         stack: Closes the file, the connection and the threads.
-        path: The file to create. Call `store` before the first read.
+        path: The file to create. Call `write_locally` before the first read.
         memory: Page-aligned memory for the buffers.
         size: The bytes of one transfer.
     """
@@ -75,7 +75,15 @@ class BareLoop:
 
         self._run(card, gateway)
 
-    def store(self) -> None:
+    def write_locally(self) -> None:
+        def write(pieces: list[_Piece]) -> None:
+            for piece in pieces:
+                self._checksum(piece.engine)
+                _require_whole(os.pwrite(self._file, piece.engine, piece.offset))
+
+        self._run(lambda: write(self._pieces[::2]), lambda: write(self._pieces[1::2]))
+
+    def write_over_tcp(self) -> None:
         def card() -> None:
             for piece in self._pieces:
                 self._receive(piece.card)

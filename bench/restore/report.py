@@ -7,13 +7,14 @@ import statistics
 
 from bench.results import REPO_ROOT, Result
 
-LOCAL_READ, TCP_READ, STORE = "local read", "read over TCP", "store"
+LOCAL_READ, TCP_READ = "local read", "read over TCP"
+LOCAL_WRITE, TCP_WRITE = "local write", "write over TCP"
 AKV, LOOP, FILES = "akv", "bare loop", "plain files"
 RATE, CPU, CPU_BY_PROCESS = "GB/s", "CPU s/GB", "akv's CPU s/GB"
 CLIENT, GATEWAY, CARD = "client", "gateway", "card"
 
-_MIN_RATE_RATIOS = {LOCAL_READ: 0.9, TCP_READ: 0.8, STORE: 0.5}
-_MAX_CPU_RATIOS = {LOCAL_READ: 1.4, TCP_READ: 1.3, STORE: 1.35}
+_MIN_RATE_RATIOS = {LOCAL_READ: 0.9, TCP_READ: 0.8, TCP_WRITE: 0.5}
+_MAX_CPU_RATIOS = {LOCAL_READ: 1.4, TCP_READ: 1.3, TCP_WRITE: 1.35}
 
 
 def add_ratios(result: Result) -> None:

@@ -20,7 +20,18 @@ from bench.options import Options
 from bench.read_paths import expect_drive_reads
 from bench.restore import report
 from bench.restore.baselines import BareLoop, PlainFiles
-from bench.restore.report import AKV, CARD, CLIENT, FILES, GATEWAY, LOCAL_READ, LOOP, STORE, TCP_READ
+from bench.restore.report import (
+    AKV,
+    CARD,
+    CLIENT,
+    FILES,
+    GATEWAY,
+    LOCAL_READ,
+    LOCAL_WRITE,
+    LOOP,
+    TCP_READ,
+    TCP_WRITE,
+)
 from bench.restore.worker import VALUE_BYTES, Worker
 from bench.results import Result
 from controlplane.base.programs import python_module
@@ -31,7 +42,7 @@ _ROUNDS_PER_REPEAT = 4
 
 
 def run(options: Options, result: Result) -> None:
-    """Throughput and CPU time of local reads, reads over TCP and stores, beside a bare loop and files."""
+    """Throughput and CPU time of reads and writes, local and over TCP, beside a bare loop and files."""
     size = (8 if options.quick else 32) * VALUE_BYTES
     capacity = _CAPACITY_IN_PROMPTS * size
     rounds = _ROUNDS_PER_REPEAT * options.repeats
@@ -44,23 +55,24 @@ def run(options: Options, result: Result) -> None:
         server.wait_ready()
         local = _Comparison(stack, server, server.card_pid, size, result)
         local.measure_reads(LOCAL_READ, rounds)
-        with _remote_server(server, Path(directory, "remote")) as remote, ExitStack() as remote_stack:
-            remote.wait_ready()
-            _Comparison(remote_stack, remote, server.card_pid, size, result).measure_reads(TCP_READ, rounds)
-        local.measure_stores(rounds)
+        remote_server = stack.enter_context(_remote_server(server, Path(directory, "remote")))
+        remote_server.wait_ready()
+        remote = _Comparison(stack, remote_server, server.card_pid, size, result)
+        remote.measure_reads(TCP_READ, rounds)
+        local.fill_card()
+        for number in range(rounds):
+            local.measure_write(LOCAL_WRITE, number)
+            remote.measure_write(TCP_WRITE, number)
     report.add_ratios(result)
 
 
 def _remote_server(owner: AkvServer, directory: Path) -> AkvServer:
-    """Return a server without drives that reads the card of `owner` over TCP, as another host does.
-
-    The server may not use io_uring, which a gateway needs only for local reads.
-    """
+    """Return a server without drives that uses the card of `owner` over TCP, as another host does."""
     settings = yaml.safe_load((owner.paths.runtime / "serve-gateway.yaml").read_text())
     config = directory.with_suffix(".yaml")
     config.write_text(yaml.dump({key: settings[key] for key in ("storage_devices", "dhchap_secret_file")}))
     server = AkvServer(directory, "--no-drives", "--config", config, "--workers", _WORKERS)
-    server.launcher = python_module("bench.without_io_uring")
+    server.launcher = python_module("bench.as_remote")
     return server
 
 
@@ -85,8 +97,7 @@ class _Comparison:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="akv-")))
         self._loop = BareLoop(stack, folder / "loop", self._worker.memory, size)
         self._files = PlainFiles(folder, self._worker.memory, size)
-        self._stores = {FILES: self._files.store, LOOP: self._loop.store, AKV: self._worker.store}
-        for store_prompt in self._stores.values():
+        for store_prompt in (self._files.store, self._loop.write_locally, self._worker.store):
             store_prompt()
 
     def measure_reads(self, path: str, rounds: int) -> None:
@@ -100,13 +111,18 @@ class _Comparison:
             with expect_drive_reads(f"akv's {path}", self._size, self._drive_readers[path]):
                 self._measure_round(path, reads, number)
 
-    def measure_stores(self, rounds: int) -> None:
-        """Fill the card first, because a card in production is full and evicts for every store."""
+    def fill_card(self) -> None:
+        """Fill the card, because a card in production is full and evicts for every store."""
         for _ in range(_CAPACITY_IN_PROMPTS):
             self._worker.store()
-        for number in range(rounds):
+
+    def measure_write(self, path: str, number: int) -> None:
+        """Measure one round of `LOCAL_WRITE` or `TCP_WRITE`, and check that the prompt can be restored."""
+        writes = {LOOP: self._loop.write_over_tcp, AKV: self._worker.store}
+        if path == LOCAL_WRITE:
             self._files.delete()
-            self._measure_round(STORE, self._stores, number)
+            writes = {FILES: self._files.store, LOOP: self._loop.write_locally, AKV: self._worker.store}
+        self._measure_round(path, writes, number)
         self._worker.restore()
 
     def _measure_round(self, path: str, transfers: Mapping[str, Callable[[], None]], number: int) -> None:
