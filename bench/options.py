@@ -5,11 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from akv.cli.replay.synthetic import load_workload
-from akv.cli.replay.workload import Workload
-
-_CONVERSATION_TRACE_REQUESTS = 12_031
-
 
 @dataclass(frozen=True)
 class Options:
@@ -22,8 +17,3 @@ class Options:
     systems: list[str] | None
     trace: Path | None
     peers_dir: Path
-
-    def load_workload(self) -> tuple[str, Workload]:
-        """Return the name of the selected trace and its requests."""
-        name = self.trace.name if self.trace else "synthetic"
-        return name, load_workload(self.trace, 200 if self.quick else _CONVERSATION_TRACE_REQUESTS)
