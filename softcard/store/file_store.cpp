@@ -282,7 +282,7 @@ bool FileStore::ensure_space(std::uint32_t value_bytes) {
 // down or full. If it continued then, each failed put would consume a segment, and the card would
 // eventually evict all of its values.
 bool FileStore::next_segment() {
-  return is_writable() && ensure_spares() && writer_.rotate() && compact() && ensure_spares();
+  return is_writable() && ensure_spares() && writer_.rotate() && ensure_spares();
 }
 
 // Returns true if enough segments are free. One is required, so that reclaim() can copy live records into it.
@@ -298,14 +298,6 @@ bool FileStore::ensure_spares() {
     if (!reclaim()) return false;
   }
   return true;
-}
-
-// If too few free segments remain, frees the emptiest segments by copying their live records to the new
-// active segment.
-bool FileStore::compact() {
-  if (has_spares()) return true;
-  return std::ranges::all_of(segments_.plan_compaction(),
-                             [this](std::uint32_t segment) { return free_segment(segment); });
 }
 
 // Evicts values until some segment has few enough live records to copy, and frees that segment. Returns false

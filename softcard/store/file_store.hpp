@@ -96,7 +96,6 @@ class FileStore final : public Store {
   [[nodiscard]] bool next_segment();
   [[nodiscard]] bool has_spares() const noexcept;
   [[nodiscard]] bool ensure_spares();
-  [[nodiscard]] bool compact();
   [[nodiscard]] bool reclaim();
   [[nodiscard]] bool free_segment(std::uint32_t segment);
   void relocate(std::span<const Location> locations);

@@ -1,37 +1,15 @@
 #include "softcard/store/segment_manager.hpp"
 
-#include <algorithm>
-#include <cmath>
 #include <utility>
 
 namespace akv::softcard {
 namespace {
 
-// A segment is cheap to copy if its live fraction is at most this ratio times the garbage fraction of all
-// other segments.
-constexpr double kMaxCopyRatio = 0.5;
-// Replaces kMaxCopyRatio during compaction. The ratio is higher because compacted records are rarely copied
-// again.
-constexpr double kMaxCompactionRatio = 4;
-// Compacting a fuller segment would copy more than it frees.
-constexpr double kMaxCompactedLiveFraction = 0.5;
-// These two constants limit the time for which a put waits for compaction.
-constexpr std::size_t kMaxCompactedSegments = 16;
-constexpr std::uint64_t kMaxCompactedBytes = std::uint64_t{64} << 20U;
-// The copy budget is a soft limit on the bytes that are copied to free segments. Each stored byte adds
-// kCopyBudget bytes to the budget. Unused budget accumulates up to kCopyBurst times the size of the log.
-constexpr double kCopyBudget = 0.2;
-constexpr double kCopyBurst = 0.125;
-// Limit on the fraction of the log that is garbage, with a full and with an exhausted copy budget. In
-// between, the limit is interpolated. Above the limit, the card stops evicting and frees the segment with the
-// lowest live fraction, even if the copies exceed the budget. Otherwise, if every segment contained some hot
-// values, the card would have to evict almost everything to free one segment.
-constexpr double kMaxGarbageWithBudget = 0.25;
-constexpr double kMaxGarbageWithoutBudget = 0.5;
-// A log with fewer closed segments than this has a lower garbage limit. In such a log, a segment becomes
-// empty only after most of the card has been evicted, including values within their namespace's fair share.
-constexpr std::size_t kShortLogSegments = 8;
-constexpr double kMaxGarbageInShortLog = 0.2;
+// The card evicts until a segment is empty, because copying wears the drive. If every segment contains some
+// hot values, that would evict almost everything. Once more than this fraction of the log is garbage, the
+// card therefore frees the segment with the lowest live fraction by copying. A limit of a fifth made an
+// overloaded card write 1.7 bytes per byte stored.
+constexpr double kMaxGarbage = 1.0 / 3;
 // After evicting this many segments' worth of data, the card frees a segment even below the garbage limit.
 // Puts wait during eviction, and a large card would take too long to reach that limit at once.
 constexpr std::uint64_t kMaxEvictedSegments = 16;
@@ -43,10 +21,7 @@ double fraction_of(std::uint64_t part, std::uint64_t whole) noexcept {
 }  // namespace
 
 SegmentManager::SegmentManager(std::uint32_t segments, std::uint64_t segment_bytes)
-    : segment_bytes_(segment_bytes),
-      max_copy_credit_(kCopyBurst * static_cast<double>(segments * segment_bytes)),
-      segments_(segments),
-      copy_credit_(max_copy_credit_) {
+    : segment_bytes_(segment_bytes), segments_(segments) {
   for (std::uint32_t index = 0; index < segments; ++index) {
     segments_[index].info.index = index;
     free_.insert(free_.end(), free_rank(index));
@@ -166,14 +141,12 @@ void SegmentManager::on_stored(std::uint64_t bytes) noexcept {
   const std::lock_guard lock(mutex_);
   segments_[active_].live_bytes += bytes;
   live_bytes_ += bytes;
-  copy_credit_ = std::min(copy_credit_ + kCopyBudget * static_cast<double>(bytes), max_copy_credit_);
 }
 
 void SegmentManager::on_copied(std::uint32_t from, std::uint64_t bytes) noexcept {
   const std::lock_guard lock(mutex_);
   update(from, [bytes](Segment& state) { state.live_bytes -= bytes; });
   segments_[active_].live_bytes += bytes;
-  copy_credit_ = std::max(copy_credit_ - static_cast<double>(bytes), 0.0);
 }
 
 void SegmentManager::on_retired(std::uint32_t segment, std::uint64_t bytes) noexcept {
@@ -194,47 +167,13 @@ std::optional<std::uint32_t> SegmentManager::choose_victim() const noexcept {
   const bool active_qualifies = !free_.empty() && segments_[active_].info.record_bytes > 0;
   const bool take_active = closed_.empty() || (active_qualifies && rank(active_) < *closed_.begin());
   const Segment& emptiest = segments_[take_active ? active_ : closed_.begin()->index];
-  if (emptiest.expedited || worth_copying(emptiest)) return emptiest.info.index;
+  if (emptiest.expedited || emptiest.live_bytes == 0 || has_evicted_enough()) return emptiest.info.index;
   return std::nullopt;
 }
 
-std::vector<std::uint32_t> SegmentManager::plan_compaction() const {
-  const std::lock_guard lock(mutex_);
-  std::vector<std::uint32_t> plan;
-  if (copy_credit_ < static_cast<double>(segment_bytes_)) return plan;
-  std::uint64_t free_bytes = std::min(segment_bytes_, kMaxCompactedBytes);
-  for (const Rank& next : closed_) {
-    const Segment& segment = segments_[next.index];
-    const double limit = std::min(kMaxCompactionRatio * garbage_beside(segment), kMaxCompactedLiveFraction);
-    if (next.live_fraction > limit || segment.live_bytes > free_bytes) break;
-    free_bytes -= segment.live_bytes;
-    plan.push_back(next.index);
-    if (plan.size() == kMaxCompactedSegments) break;
-  }
-  return plan;
-}
-
-// Returns true if copying the emptiest segment is better than evicting more values. If evictions concentrate
-// in that segment, as they do for data that is never reused, further evictions empty it without any copying.
-// The more the evictions scatter over other segments, the more live data is worth copying.
-bool SegmentManager::worth_copying(const Segment& emptiest) const noexcept {
-  const auto garbage = record_bytes_ - live_bytes_;
-  const bool evicted_enough = fraction_of(garbage, record_bytes_) > max_garbage() ||
-                              retired_bytes_ >= kMaxEvictedSegments * segment_bytes_;
-  if (evicted_enough) return true;
-  return fraction_of(emptiest.live_bytes, emptiest.info.record_bytes) <=
-         kMaxCopyRatio * garbage_beside(emptiest);
-}
-
-double SegmentManager::max_garbage() const noexcept {
-  if (closed_.size() < kShortLogSegments) return kMaxGarbageInShortLog;
-  return std::lerp(kMaxGarbageWithoutBudget, kMaxGarbageWithBudget, copy_credit_ / max_copy_credit_);
-}
-
-// Returns the fraction of garbage in all other segments.
-double SegmentManager::garbage_beside(const Segment& segment) const noexcept {
-  const auto size = record_bytes_ - segment.info.record_bytes;
-  return fraction_of(size - (live_bytes_ - segment.live_bytes), size);
+bool SegmentManager::has_evicted_enough() const noexcept {
+  const double garbage = fraction_of(record_bytes_ - live_bytes_, record_bytes_);
+  return garbage > kMaxGarbage || retired_bytes_ >= kMaxEvictedSegments * segment_bytes_;
 }
 
 }  // namespace akv::softcard

@@ -54,10 +54,9 @@ class SegmentManager {
   [[nodiscard]] bool is_pinned(std::uint32_t segment) const noexcept;
   [[nodiscard]] std::size_t pinned_segments() const noexcept;
 
-  // Counts a new record of the active segment as live. Also adds to the copy budget, a soft limit on the
-  // bytes that are copied to free segments.
+  // Counts a new record of the active segment as live.
   void on_stored(std::uint64_t bytes) noexcept;
-  // Counts a live record as copied to the active segment, which uses the copy budget.
+  // Counts a live record as copied to the active segment.
   void on_copied(std::uint32_t from, std::uint64_t bytes) noexcept;
   // Counts a live record as garbage.
   void on_retired(std::uint32_t segment, std::uint64_t bytes) noexcept;
@@ -67,13 +66,6 @@ class SegmentManager {
   // Returns the segment to reclaim, or nullopt if values should be evicted first. The active segment
   // qualifies only if a free segment can replace it. Takes constant time.
   [[nodiscard]] std::optional<std::uint32_t> choose_victim() const noexcept;
-  // Returns closed segments whose live records together fit into an empty active segment, in the order in
-  // which to reclaim them. No eviction is needed. The result is empty until the copy budget covers a whole
-  // segment.
-  //
-  // Copying several segments at once keeps old records together. Records that have outlived their neighbours
-  // tend to stay live, so they would be copied repeatedly if they were mixed with new records.
-  [[nodiscard]] std::vector<std::uint32_t> plan_compaction() const;
 
  private:
   struct Segment {
@@ -102,12 +94,9 @@ class SegmentManager {
   [[nodiscard]] FreeRank free_rank(std::uint32_t segment) const noexcept;
   template <typename Change>
   void update(std::uint32_t segment, const Change& change) noexcept;
-  [[nodiscard]] bool worth_copying(const Segment& emptiest) const noexcept;
-  [[nodiscard]] double max_garbage() const noexcept;
-  [[nodiscard]] double garbage_beside(const Segment& segment) const noexcept;
+  [[nodiscard]] bool has_evicted_enough() const noexcept;
 
   const std::uint64_t segment_bytes_;
-  const double max_copy_credit_;
   mutable std::mutex mutex_;  // guards the members below
   std::vector<Segment> segments_;
   std::map<std::uint32_t, std::uint32_t> pins_;  // pin count of each pinned segment
@@ -118,7 +107,6 @@ class SegmentManager {
   std::uint64_t record_bytes_{0};  // total over all segments
   std::uint64_t live_bytes_{0};
   std::uint64_t retired_bytes_{0};  // bytes that have become garbage since the last release()
-  double copy_credit_;              // the unused part of the copy budget, in bytes
 };
 
 }  // namespace akv::softcard

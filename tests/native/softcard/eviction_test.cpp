@@ -304,6 +304,7 @@ INSTANTIATE_TEST_SUITE_P(Stores, FullStore,
 TEST_P(FullStore, KeepsItsPropertiesUnderChurn) {
   const bool short_log = std::get<1>(GetParam()) > 4096;
   const std::uint64_t max_amplification_percent = short_log ? 500 : 130;
+  const std::uint64_t min_bytes = short_log ? kCapacity * 2 / 5 : kCapacity / 2;
   Chain quiet;
   Chain hot;
   serve(quiet, 40, 3);
@@ -318,7 +319,7 @@ TEST_P(FullStore, KeepsItsPropertiesUnderChurn) {
     ASSERT_EQ(usable(), stats.keys);
     ASSERT_TRUE(whole(quiet)) << "a namespace under its fair share";
     ASSERT_LE(stats.bytes, kCapacity);
-    ASSERT_TRUE(backing() == Backing::file_with_few_keys ? stats.keys > 200 : stats.bytes > kCapacity / 2);
+    ASSERT_TRUE(backing() == Backing::file_with_few_keys ? stats.keys > 190 : stats.bytes > min_bytes);
     ASSERT_LE(stats.index_bytes, 32 * kKiB + 220 * stats.keys);
     ASSERT_LE(100 * stats.file_bytes_written, max_amplification_percent * stored_bytes);
   }

@@ -251,7 +251,7 @@ TEST_P(FileModes, HotKeysSurviveEviction) {
 }
 
 // Utilization must include record overhead.
-TEST_P(FileModes, SmallValuesDoNotTriggerCompaction) {
+TEST_P(FileModes, SmallValuesAreEvictedWithoutCopying) {
   FileStore store(file_spec());
   for (unsigned i = 0; i < 30'000 && store.stats().evictions < 500; ++i)
     ASSERT_EQ(store.put(key_of("k" + std::to_string(i)), value_of(40, i)), nvme::kSuccess);

@@ -44,27 +44,17 @@ TEST_F(Segments, CopiesNothingWhileEvictionsFallIntoOneSegment) {
   EXPECT_EQ(manager.choose_victim(), 2U);
 }
 
-TEST_F(Segments, CopiesALittleWhenEvictionsScatter) {
-  retire_from_each(100);
-  manager.on_retired(5, 840);
+TEST_F(Segments, CopiesOnlyOnceAThirdOfTheLogIsGarbage) {
+  retire_from_each(250);
+  manager.on_retired(5, 749);
   EXPECT_EQ(manager.choose_victim(), std::nullopt);
-  manager.on_retired(5, 20);
+  manager.on_retired(6, 2);
   EXPECT_EQ(manager.choose_victim(), 5U);
 }
 
-TEST_F(Segments, ToleratesMoreGarbageAfterCopyingButNeverMoreThanHalf) {
+TEST_F(Segments, OldestOfEquallyEmptySegmentsGoesFirst) {
   retire_from_each(350);
-  ASSERT_EQ(manager.choose_victim(), 0U) << "the oldest of equals";
-  for (const std::uint32_t victim : {0U, 1U}) {
-    manager.resize_active(650);
-    manager.on_copied(victim, 650);
-    manager.release(victim);
-    open();
-    EXPECT_EQ(manager.choose_victim(), std::nullopt);
-  }
-  for (std::uint32_t segment = 2; segment < 9; ++segment)
-    manager.on_retired(segment, 250);
-  EXPECT_EQ(manager.choose_victim(), 2U);
+  EXPECT_EQ(manager.choose_victim(), 0U);
 }
 
 TEST(SegmentManager, LargeCardEvictsInSmallSteps) {
@@ -78,18 +68,6 @@ TEST(SegmentManager, LargeCardEvictsInSmallSteps) {
   while (!manager.choose_victim())
     manager.on_retired(half_empty++, 500);
   EXPECT_EQ(half_empty, 32U);
-}
-
-TEST_F(Segments, CompactsAsManyOfTheEmptiestAsFitIntoOne) {
-  manager.on_retired(6, 900);
-  EXPECT_TRUE(manager.plan_compaction().empty()) << "evictions are about to empty it";
-  manager.on_retired(1, 600);
-  manager.on_retired(3, 700);
-  manager.on_retired(8, 550);
-  EXPECT_EQ(manager.plan_compaction(), (std::vector<std::uint32_t>{6, 3, 1}));
-  manager.resize_active(300);
-  manager.on_copied(3, 300);
-  EXPECT_TRUE(manager.plan_compaction().empty()) << "the budget no longer covers a segment";
 }
 
 TEST_F(Segments, ExpeditedSegmentsGoFirstAndInOrder) {
@@ -140,9 +118,6 @@ class Amplification : public testing::TestWithParam<std::pair<std::uint32_t, std
   }
 
   void reclaim() {
-    for (const std::uint32_t victim : segments.plan_compaction())
-      free_segment(victim);
-    if (segments.next_free()) return;
     while (!segments.choose_victim())
       index.evict();
     free_segment(*segments.choose_victim());
@@ -196,13 +171,13 @@ TEST_P(Amplification, InterleavedChats) {
       request(chat[i], chat[i - 1]);
   };
   EXPECT_LE(measure(next_turn), 1.3);
-  EXPECT_GT(occupancy(), 0.6);
+  EXPECT_GT(occupancy(), 0.65);
 }
 
 // The worst case for a log, because values that were written together are evicted at unrelated times.
 TEST_P(Amplification, RandomReuse) {
-  EXPECT_LE(measure([this] { request(1 + rng() % (capacity * 5 / 4)); }), 1.3);
-  EXPECT_GT(occupancy(), 0.5);
+  EXPECT_LE(measure([this] { request(1 + rng() % (capacity * 5 / 4)); }), 1.4);
+  EXPECT_GT(occupancy(), 0.65);
 }
 
 TEST_P(Amplification, HotValuesInEverySegmentDoNotWasteTheCard) {
