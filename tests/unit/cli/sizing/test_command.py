@@ -49,7 +49,7 @@ def test_figures_follow_from_the_workload(size: Size) -> None:
     assert smallest["hit_ratio"] == smallest["read_bytes_per_s"] == 0
     assert smallest["write_bytes_per_s"] == pytest.approx(160 * (BLOCK_BYTES + 192))
     assert largest["read_bytes_per_s"] == pytest.approx(80 * BLOCK_BYTES)
-    daily_writes = 1.2 * 80 * (BLOCK_BYTES + 192) * 86_400
+    daily_writes = 1.1 * 80 * (BLOCK_BYTES + 192) * 86_400
     assert largest["drive_writes_per_day"] == pytest.approx(daily_writes / largest["capacity_bytes"])
     assert report["endurance_bytes"] == pytest.approx(daily_writes / 3)
 
