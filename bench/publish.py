@@ -26,7 +26,6 @@ _RENDERERS = {
 # The tables that the manual shows of these benchmarks. The raw data has all of them.
 _TABLES = {
     "encryption": ["dataplane CPU s/GB"],
-    "eviction": ["% hits"],
     "peers": ["GB/s"],
     "scheduler-cpu": ["scheduler's thread, CPU ms"],
     "serving": ["two replicas"],
