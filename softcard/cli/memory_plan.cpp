@@ -5,6 +5,7 @@
 #include <string>
 
 #include "softcard/store/card_layout.hpp"
+#include "softcard/store/copy_reader.hpp"
 
 namespace akv::softcard {
 namespace {
@@ -53,8 +54,7 @@ MemoryNeeds needs_of(const CardConfig& card, bool file_in_memory) {
     return needs;
   }
   const auto capacity = card.capacity * card.files.size();
-  // Reclaiming a segment buffers as many values at once as the card has drives.
-  needs.fixed += capacity / kCapacityPerSegmentByte + card.files.size() * card.max_value_bytes;
+  needs.fixed += capacity / kCapacityPerSegmentByte + copy_memory(card.files.size(), card.max_value_bytes);
   if (!card.direct) needs.page_cache = kPageCacheBytes;
   if (file_in_memory) needs.page_cache = capacity;
   needs.min_keys = card.max_keys != 0 ? card.max_keys : default_max_keys(0);

@@ -319,9 +319,9 @@ void serve_card(const ServeOptions& options) {
   StopSignals signals(reactor, kShutdownTimeout);
   FaultInjector faults;
   const auto spec = file_spec_of(card, faults);
-  const auto opened = wait_for_storage(card, spec, registration, signals);
+  auto opened = wait_for_storage(card, spec, registration, signals);
   if (!opened) return;
-  const Storage& storage = *opened;
+  Storage& storage = *opened;
   Target target(reactor, card, *storage.store, std::bind_front(&Storage::open, &storage), faults);
   std::vector<Address> addresses;
   for (const auto& address : options.listen)
@@ -350,6 +350,7 @@ void serve_card(const ServeOptions& options) {
   faults.release();
   target.shut_down();  // waits for pending writes, so injected faults must be released first
   monitor.reset();
+  storage.workers.reset();  // The writer may still be copying, and flush() must not run beside it.
   storage.store->flush();
   signals.cancel_deadline();  // freeing a large card's memory is slow, but cannot hang
   log_event(Level::info, "stopped", {{"id", card.id}, {"serial", card.serial}});

@@ -103,51 +103,41 @@ void FileWorkers::run_reader() {
   }
 }
 
-// Starts puts as they arrive, without waiting for earlier ones, and completes them in order.
+// Starts requests as they arrive, without waiting for earlier ones.
 void FileWorkers::run_writer() {
-  std::deque<Batch> started;
-  std::size_t puts = 0;  // number of puts in `started`
   while (true) {
-    if (Batch batch = take_writes(CardFile::kMaxBatchRecords - puts); !batch.puts.empty()) {
-      puts += batch.puts.size();
-      store_.start_batch(started.emplace_back(std::move(batch)).puts);
-    } else if (!batch.calls.empty()) {
-      batch.calls.front().origin->complete(batch.calls.front().run());
-    } else if (!wait_for_writes(puts > 0)) {
-      return;
+    std::vector<Work> batch = take_writes();
+    for (Work& work : batch) {
+      if (work.run) {
+        work.origin->complete(work.run());
+      } else {
+        store_.start(std::move(work.request));
+      }
     }
-    if (puts > 0) store_.finish_puts(/*wait=*/false);
-    while (puts > 0 && puts - started.front().puts.size() >= store_.unfinished_puts()) {
-      auto& [calls, requests] = started.front();
-      for (std::size_t i = 0; i < calls.size(); ++i)
-        calls[i].origin->complete(
-            [done = std::move(calls[i].done), status = requests[i].status] { done(status); });
-      puts -= requests.size();
-      started.pop_front();
-    }
+    store_.poll();
+    if (batch.empty() && !wait_for_writes()) break;
   }
+  store_.drain();  // The kernel would cancel the copies that this thread has in flight.
 }
 
-// Dequeues either a batch of consecutive puts for one write, or a single operation that is not a put.
-FileWorkers::Batch FileWorkers::take_writes(std::size_t max_puts) {
-  Batch batch;
+// Dequeues the operations for one write.
+std::vector<FileWorkers::Work> FileWorkers::take_writes() {
+  std::vector<Work> batch;
   std::uint64_t bytes = 0;
   const std::lock_guard lock(mutex_);
-  while (!writes_.empty() && batch.puts.size() < max_puts) {
-    const bool is_put = !writes_.front().run;
-    bytes += writes_.front().put.value.size;
-    if (!batch.puts.empty() && (!is_put || bytes > kMaxBatchBytes)) break;
-    Work& work = batch.calls.emplace_back(std::move(writes_.front()));
+  while (!writes_.empty() && batch.size() < CardFile::kMaxBatchRecords) {
+    bytes += writes_.front().request.value.size;
+    if (!batch.empty() && bytes > kMaxBatchBytes) break;
+    batch.push_back(std::move(writes_.front()));
     writes_.pop_front();
-    if (!is_put) break;
-    batch.puts.push_back(std::move(work.put));
   }
   return batch;
 }
 
-bool FileWorkers::wait_for_writes(bool in_flight) {
+bool FileWorkers::wait_for_writes() {
+  const IoRing* const ring = store_.file().ring();
   std::array sources{pollfd{writes_ready_.get(), POLLIN, 0},
-                     pollfd{in_flight ? store_.file().ring()->fd() : -1, POLLIN, 0}};
+                     pollfd{ring != nullptr ? ring->fd() : -1, POLLIN, 0}};
   ::poll(sources.data(), sources.size(), -1);
   if (sources[0].revents != 0) clear_eventfd(writes_ready_);
   const std::lock_guard lock(mutex_);
@@ -226,15 +216,19 @@ ThreadedStore::Completion ThreadedStore::invalidate_corrupt() {
 
 void ThreadedStore::put(const nvme::KvKey& key, Value value, std::uint8_t options, Done done) {
   if (!value.crc) value.crc = crc32c(value.view());
-  workers_.enqueue_write({.origin = this, .put = {key, std::move(value), options}, .done = std::move(done)});
+  write({.key = key, .value = std::move(value), .options = options}, std::move(done));
 }
 
 void ThreadedStore::remove(const nvme::KvKey& key, Done done) {
-  auto write = [this, key, done = std::move(done)]() mutable -> Completion {
-    const auto status = or_internal_error([&] { return store_.remove(key); });
-    return [done = std::move(done), status] { done(status); };
+  write({.kind = RecordKind::removed, .key = key}, std::move(done));
+}
+
+// The callback moves to the reactor, so that what it owns is also destroyed on the reactor's thread.
+void ThreadedStore::write(WriteRequest request, Done done) {
+  request.done = [this, done = std::move(done)](nvme::Status status) mutable {
+    complete([done = std::move(done), status] { done(status); });
   };
-  workers_.enqueue_write({this, std::move(write)});
+  workers_.enqueue_write({.origin = this, .request = std::move(request)});
 }
 
 void ThreadedStore::complete(Completion completion) {

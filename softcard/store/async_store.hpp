@@ -23,7 +23,7 @@ namespace akv::softcard {
 // the reactor's thread. Callbacks receive the statuses that Store documents.
 //
 // Callbacks run on the reactor thread, possibly before the call returns, and must not throw. Reads may
-// overtake other operations. Puts and removals take effect in call order, even across reactors.
+// overtake other operations. The puts and removals of a key take effect in call order, even across reactors.
 class AsyncStore {
  public:
   using Done = std::function<void(nvme::Status)>;
@@ -62,8 +62,9 @@ class InlineStore final : public AsyncStore {
 class ThreadedStore;
 
 // The thread pool for blocking FileStore calls, shared by all ThreadedStores of a card. One writer thread
-// keeps up to 256 puts in flight, and `readers` threads perform the reads that cannot use io_uring. The work
-// queues need no limit of their own, because queued commands count against their host's quota (Peer::memory).
+// keeps up to 256 records in flight, and `readers` threads perform the reads that cannot use io_uring. The
+// work queues need no limit of their own, because queued commands count against their host's quota
+// (Peer::memory).
 class FileWorkers {
  public:
   // Throws std::system_error.
@@ -77,17 +78,12 @@ class FileWorkers {
   friend class ThreadedStore;
 
   using Completion = std::function<void()>;
-  // A queued operation. A put sets `put` and `done`, and any other operation sets `run`.
+  // A queued operation. A put or a removal sets `request`, and any other operation sets `run`.
   struct Work {
     ThreadedStore* origin{nullptr};
     // Runs on a worker thread, and returns a callback to run on the reactor of `origin`.
     std::function<Completion()> run{};
-    PutRequest put{};
-    AsyncStore::Done done{};
-  };
-  struct Batch {
-    std::vector<Work> calls;
-    std::vector<PutRequest> puts;
+    WriteRequest request{};
   };
 
   void stop() noexcept;
@@ -97,9 +93,9 @@ class FileWorkers {
   [[nodiscard]] std::size_t cancel_reads(const ThreadedStore& origin);
   void run_reader();
   void run_writer();
-  [[nodiscard]] Batch take_writes(std::size_t max_puts);
+  [[nodiscard]] std::vector<Work> take_writes();
   // Returns false if the writer must stop.
-  [[nodiscard]] bool wait_for_writes(bool in_flight);
+  [[nodiscard]] bool wait_for_writes();
 
   FileStore& store_;
   UniqueFd writes_ready_;  // eventfd that wakes the writer when writes_ or stopping_ changes
@@ -142,6 +138,7 @@ class ThreadedStore final : public AsyncStore, private FdHandler {
   [[nodiscard]] std::unique_ptr<RingRead> take_completion(IoRing::Completion completion) noexcept;
   void finish_ring_read(const RingRead& read);
   void get_blocking(const nvme::KvKey& key, GetDone done);
+  void write(WriteRequest request, Done done);
   [[nodiscard]] Completion invalidate_corrupt();
   // Posts the callback of a finished operation to the reactor. Called on a worker thread.
   void complete(Completion completion);

@@ -166,9 +166,13 @@ bool CardFile::write(std::uint64_t offset, const RecordBuffers& record) noexcept
   }
 }
 
-// Writes to all drives concurrently, because the card has only one writer thread.
 int CardFile::write_parts(std::uint64_t offset, std::span<const iovec> vectors) noexcept {
-  await_writes();
+  await_ring();
+  return write_together(offset, vectors);
+}
+
+// Writes to all drives concurrently, because the card has only one writer thread.
+int CardFile::write_together(std::uint64_t offset, std::span<const iovec> vectors) const noexcept {
   try {
     auto parts = split_over_drives(set_.layout.striping(), offset, vectors);
     return run_together(parts.size(), [&](std::size_t index) {
@@ -191,13 +195,12 @@ void CardFile::start_write(std::uint64_t offset, std::span<const RecordBuffers> 
   }
 }
 
-bool CardFile::write_ended() noexcept {
+void CardFile::poll_ring() noexcept {
   while (const auto completion = ring_ ? ring_->poll() : std::nullopt)
     on_completion(*completion);
-  return writes_.front().io.pending == 0;
 }
 
-void CardFile::await_writes() noexcept {
+void CardFile::await_ring() noexcept {
   while (ring_ && ring_->in_flight() > 0)
     on_completion(ring_->wait());
 }
@@ -249,13 +252,9 @@ CardFile::Write CardFile::gather(std::uint64_t offset, std::span<const RecordBuf
   return write;
 }
 
-bool CardFile::patch(std::uint64_t offset, std::span<const std::byte> bytes) noexcept {
-  if (!direct_) return write(offset, {bytes});
-  const auto begin = offset / kDirectAlign * kDirectAlign;
-  alignas(kDirectAlign) std::array<std::byte, kDirectAlign> block;
-  if (!read(begin, block)) return false;
-  std::memcpy(block.data() + (offset - begin), bytes.data(), bytes.size());
-  return write(begin, {block});
+bool CardFile::overwrite(std::uint64_t offset, std::span<const std::byte> blocks) const noexcept {
+  const iovec vector{const_cast<std::byte*>(blocks.data()), blocks.size()};
+  return succeeded(write_together(offset, {&vector, 1}));
 }
 
 bool CardFile::sync() const noexcept {

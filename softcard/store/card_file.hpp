@@ -44,6 +44,7 @@ class CardFile {
   [[nodiscard]] bool can_lend() const noexcept;
   // Returns the ring of the writer, or null if io_uring is unavailable.
   [[nodiscard]] const IoRing* ring() const noexcept { return ring_.get(); }
+  [[nodiscard]] IoRing* ring() noexcept { return ring_.get(); }
 
   // An io_uring read or write, with one ring entry for each drive involved. The object must not be moved or
   // destroyed until all parts have completed.
@@ -83,19 +84,21 @@ class CardFile {
   // Starts one write of up to kMaxBatchRecords consecutive records, each zero-padded to the alignment. Their
   // bodies must stay valid until finish_write().
   void start_write(std::uint64_t offset, std::span<const RecordBuffers> records) noexcept;
-  [[nodiscard]] std::size_t started_writes() const noexcept { return writes_.size(); }
-  // Returns true if the oldest started write has completed.
-  [[nodiscard]] bool write_ended() noexcept;
+  // Collects the completions of the writer's ring, without waiting.
+  void poll_ring() noexcept;
+  // Returns true if the completion of the oldest started write has been collected.
+  [[nodiscard]] bool write_ended() const noexcept { return writes_.front().io.pending == 0; }
   // Waits for the oldest started write. Returns false and sets errno on an I/O error, in which case any
   // subset of its records may have been written.
   [[nodiscard]] bool finish_write() noexcept;
-  // Waits until no started write is in flight.
+  // Waits until no I/O is in flight in the writer's ring.
   //
   // The writer calls this before any blocking call. If the blocking call hung on one drive, the writer could
   // not collect the completions of the other drives, and those drives would also be reported as hung.
-  void await_writes() noexcept;
-  // Overwrites an unaligned range within one 4,096-byte block. Returns false on an I/O error.
-  [[nodiscard]] bool patch(std::uint64_t offset, std::span<const std::byte> bytes) noexcept;
+  void await_ring() noexcept;
+  // Writes `blocks`, whose offset, size and address must be aligned as for read_shared(). Returns false on an
+  // I/O error. Thread-safe.
+  [[nodiscard]] bool overwrite(std::uint64_t offset, std::span<const std::byte> blocks) const noexcept;
   // Makes all finished writes durable. Returns false and sets errno on an I/O error. Thread-safe.
   [[nodiscard]] bool sync() const noexcept;
 
@@ -122,9 +125,10 @@ class CardFile {
     std::optional<int> error{};  // an errno value or 0, if the write did not go through the ring
   };
 
-  // read_parts() and write_parts() return an errno value, or 0 on success.
+  // These three methods return an errno value, or 0 on success.
   [[nodiscard]] int read_parts(std::uint64_t offset, std::span<std::byte> to) const;
   [[nodiscard]] int write_parts(std::uint64_t offset, std::span<const iovec> vectors) noexcept;
+  [[nodiscard]] int write_together(std::uint64_t offset, std::span<const iovec> vectors) const noexcept;
   [[nodiscard]] bool submit(IoRing& ring, std::uint64_t offset, std::span<const iovec> vectors,
                             QueuedIo& io) const;
   [[nodiscard]] Write gather(std::uint64_t offset, std::span<const RecordBuffers> records) const;

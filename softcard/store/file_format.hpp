@@ -12,7 +12,8 @@
 //
 // The record of an overwritten or deleted value is marked stale in place, so the old value cannot reappear if
 // the newer record is lost. The table entry is marked too, because recovery reads only the table of a sealed
-// segment, and not its records.
+// segment, and not its records. The marks are written in the background. Until they are durable, the newer
+// record's segment is not erased, so that recovery finds the newer record and repeats the marks.
 //
 // A power cut may lose any part of the newest segments, so recovery verifies all their values. The header of
 // the newest segment says where those segments begin. Older segments have been synced, except for stale

@@ -10,10 +10,14 @@
 #include <vector>
 
 #include "base/events.hpp"
-#include "softcard/common/parallel_for.hpp"
 #include "softcard/store/recovery.hpp"
 
 namespace akv::softcard {
+namespace {
+
+constexpr unsigned kMaxWriteAttempts = 3;
+
+}  // namespace
 
 FileStore::FileStore(const CardFileSpec& spec, std::chrono::seconds share_timeout)
     : file_(spec),
@@ -33,7 +37,7 @@ FileStore::FileStore(const CardFileSpec& spec, std::chrono::seconds share_timeou
   // overwrite the record.
   if (active.sequence != 0 && segments_.is_pinned(active.index)) {
     writer_.stop_appending();
-    writable = writable && next_segment();
+    writable = writable && next_segment() && ensure_spares();
   }
   if (!writable && !file_.is_full())
     throw std::runtime_error(std::string("cannot write the card file; ") + kDriveRemedy);
@@ -66,6 +70,7 @@ StoreStats FileStore::stats() const noexcept {
 
 void FileStore::flush() {
   invalidate_corrupt();
+  drain();
   if (!file_.sync()) throw std::system_error(errno, std::generic_category(), "cannot sync the card file");
 }
 
@@ -120,169 +125,242 @@ bool FileStore::finish_get(const QueuedGet& get, Value& value) noexcept {
   return true;
 }
 
-// Dequeues each record only after marking it, so that the record stays queued if std::bad_alloc is thrown.
+// Waits for the marks, because a Delete of such a key finds no index entry and writes no tombstone.
 void FileStore::invalidate_corrupt() {
   while (const auto location = index_.first_unreadable()) {
     writer_.mark_stale(*location);
+    writer_.await_marks();
     index_.pop_unreadable();
   }
 }
 
 nvme::Status FileStore::put(const nvme::KvKey& key, Value value, std::uint8_t options) {
-  finish_puts(/*wait=*/true);
-  invalidate_corrupt();
-  if (value.size > max_value_bytes()) return nvme::kCapacityExceeded;
-  const bool exists = contains(key);
-  const auto status = check_store_options(exists, options);
-  if (status != nvme::kSuccess) return status;
-  // A full volume may accept the write and then lose it, so storing would replace values that can be read.
-  if (file_.is_full()) return nvme::kCapacityExceeded;
-  // Free entries of the index if necessary. With small values, it reaches max_keys before the file is full.
-  while (!exists && !index_.has_space(1)) {
-    if (!reclaim()) return file_.is_full() ? nvme::kCapacityExceeded : nvme::kInternalError;
-  }
-  return write_record(RecordKind::value, key, value);
+  return run({.key = key, .value = std::move(value), .options = options});
 }
 
 nvme::Status FileStore::remove(const nvme::KvKey& key) {
-  finish_puts(/*wait=*/true);
-  invalidate_corrupt();
-  const auto location = index_.locate(key);
-  if (!location) return nvme::kKvKeyDoesNotExist;
-  const auto status = write_record(RecordKind::removed, key, {});
-  return status == nvme::kSuccess && !location->entry.live() ? nvme::kKvKeyDoesNotExist : status;
+  return run({.kind = RecordKind::removed, .key = key});
 }
 
-// Appends a record to the log and indexes it. After a write error, retries once in a new segment.
-nvme::Status FileStore::write_record(RecordKind kind, const nvme::KvKey& key, const Value& value) {
-  for (int tries = 0; tries < 2; ++tries) {
-    errno = 0;
-    if (const auto record = ensure_space(value.size) ? writer_.append(kind, key, value) : std::nullopt) {
-      on_written(*record);
-      return nvme::kSuccess;
-    }
-    const int error = errno;
-    log_write_error(error);
-    if (is_out_of_space(error) || file_.is_full()) return nvme::kCapacityExceeded;
-    if (tries == 0 && !next_segment()) break;
+nvme::Status FileStore::run(WriteRequest request) noexcept {
+  nvme::Status result = nvme::kInternalError;
+  request.done = [&result](nvme::Status status) { result = status; };
+  start(std::move(request));
+  drain();
+  return result;
+}
+
+void FileStore::put_batch(std::span<PutRequest> puts) noexcept {
+  for (PutRequest& put : puts) {
+    const auto done = [&put](nvme::Status status) { put.status = status; };
+    start({.key = put.key, .value = put.value, .options = put.options, .done = done});
   }
-  return file_.is_full() ? nvme::kCapacityExceeded : nvme::kInternalError;
+  drain();
 }
 
-void FileStore::on_written(const TableEntry& record) noexcept {
+// A key has at most one request in flight, so the index alone decides a request's status.
+void FileStore::start(WriteRequest request) noexcept {
+  while (is_staged(request.key) || !retries_.empty()) {
+    if (retries_.empty()) finish_oldest_write();
+    retry_failed();
+  }
+  try_write({std::move(request)});
+}
+
+void FileStore::poll() noexcept {
+  do {
+    retry_failed();
+  } while (advance());
+}
+
+void FileStore::drain() noexcept {
+  do {
+    retry_failed();
+    await_all();
+  } while (!retries_.empty());
+  writer_.await_marks();
+}
+
+void FileStore::try_write(Attempt attempt) noexcept {
+  const WriteRequest& request = attempt.request;
+  try {
+    invalidate_corrupt();
+    if (const auto status = status_without_write(request)) return request.done(*status);
+    errno = 0;
+    if (ensure_key_space(request) && ensure_space(request.value.size)) return stage(std::move(attempt));
+    retry_or_fail(std::move(attempt), errno);
+  } catch (const std::bad_alloc&) {
+    request.done(nvme::kInternalError);
+  }
+}
+
+// Returns nullopt if the request needs a record.
+std::optional<nvme::Status> FileStore::status_without_write(const WriteRequest& request) const {
+  if (request.kind == RecordKind::removed)
+    return index_.locate(request.key) ? std::nullopt : std::optional(nvme::kKvKeyDoesNotExist);
+  if (request.value.size > max_value_bytes()) return nvme::kCapacityExceeded;
+  const auto status = check_store_options(contains(request.key), request.options);
+  if (status != nvme::kSuccess) return status;
+  // A full volume may accept the write and then lose it, so storing would replace values that can be read.
+  return file_.is_full() ? std::optional(nvme::kCapacityExceeded) : std::nullopt;
+}
+
+bool FileStore::is_staged(const nvme::KvKey& key) const noexcept {
+  const auto has_key = [&key](const Write& write) {
+    return std::ranges::any_of(write,
+                               [&key](const Staged& other) { return other.attempt.request.key == key; });
+  };
+  return has_key(unsent_) || std::ranges::any_of(writes_, has_key);
+}
+
+// Reserves space for a record, which the next submit() writes. Requires that the record fits.
+void FileStore::stage(Attempt attempt, const std::optional<Location>& original) noexcept {
+  while (staged_ >= CardFile::kMaxBatchRecords)
+    finish_oldest_write();
+  const WriteRequest& request = attempt.request;
+  const auto record = writer_.reserve(request.kind, request.key, request.value);
+  unsent_.push_back({record, std::move(attempt), original});
+  ++staged_;
+}
+
+void FileStore::submit() noexcept {
+  if (unsent_.empty()) return;
+  std::vector<CardFile::RecordBuffers> pieces;
+  pieces.reserve(unsent_.size());
+  for (const Staged& staged : unsent_) {
+    const Value& value = staged.attempt.request.value;
+    pieces.push_back({nvme::wire_bytes(staged.record.header), value.view(), has_record_layout(value)});
+  }
+  const auto begin = unsent_.front().record.entry.offset();
+  file_.start_write(layout_.file_offset(segments_.active().index, begin), pieces);
+  writes_.push_back(std::exchange(unsent_, {}));
+}
+
+// Blocks until the oldest write has completed.
+void FileStore::finish_oldest_write() noexcept {
+  submit();
+  const bool succeeded = file_.finish_write();
+  Write write = std::move(writes_.front());
+  writes_.pop_front();
+  staged_ -= write.size();
+  if (victim_ && victim_->awaited_writes > 0) --victim_->awaited_writes;
+  if (write.empty()) return on_erased(succeeded);
+  if (!succeeded) return on_write_failed(write);
+  for (const Staged& staged : write)
+    on_written(staged);
+}
+
+void FileStore::on_written(const Staged& staged) noexcept {
+  const TableEntry& record = staged.record.entry;
+  if (staged.original) return index_.relocate(*staged.original, record);
   bytes_stored_ += record.value_bytes;
-  if (const auto superseded = index_.insert(record)) writer_.mark_stale(*superseded);
+  const auto superseded = index_.insert(record);
+  if (superseded) writer_.mark_stale(*superseded);
+  const bool was_present = superseded && superseded->entry.live();
+  const bool removed_nothing = record.kind == RecordKind::removed && !was_present;
+  staged.attempt.request.done(removed_nothing ? nvme::kKvKeyDoesNotExist : nvme::kSuccess);
 }
 
-void FileStore::log_write_error(int error) {
+// Leaves a gap in the log. The records may have reached the drive although the index will not know them, so
+// they are marked stale. A failed copy is not retried, because no space is reserved for a second attempt.
+void FileStore::on_write_failed(Write& write) noexcept {
+  const int error = errno;
+  const SegmentInfo active = segments_.active();
+  for (const Staged& staged : write)
+    writer_.mark_stale({IndexEntry::of(staged.record.entry, active.index), active.sequence});
+  writer_.await_marks();
+  for (Staged& staged : write) {
+    if (!staged.original) retry_or_fail(std::move(staged.attempt), error);
+  }
+}
+
+void FileStore::retry_or_fail(Attempt attempt, int error) noexcept {
   if (const auto occurrences = write_error_log_.count(); occurrences != 0) {
     log_event(Level::error, "file_write_failed",
               {{"segment", segments_.active().index}, {"errno", error}, {"times", occurrences}});
   }
+  if (is_out_of_space(error) || file_.is_full()) return attempt.request.done(nvme::kCapacityExceeded);
+  if (++attempt.failures == kMaxWriteAttempts) return attempt.request.done(nvme::kInternalError);
+  retries_.push_back(std::move(attempt));
 }
 
-void FileStore::put_batch(std::span<PutRequest> puts) noexcept {
-  start_batch(puts);
-  finish_puts(/*wait=*/true);
-}
-
-// After std::bad_alloc, the remaining requests keep their default status, kInternalError.
-void FileStore::start_batch(std::span<PutRequest> puts) noexcept {
-  const bool queued = file_.can_queue(FaultOp::file_write);
-  try {
-    invalidate_corrupt();
-    for (PutRequest& request : puts) {
-      if ((queued || puts.size() > 1) && try_stage(request)) continue;
-      commit();
-      // Finish the earlier puts first. ensure_space() may seal the segment, whose footer must not list
-      // records that are still being written.
-      finish_puts(/*wait=*/true);
-      const bool has_space =
-          queued && request.value.size <= max_value_bytes() && ensure_space(request.value.size);
-      if (!has_space || !try_stage(request))
-        request.status = put(request.key, request.value, request.options);
-    }
-    commit();
-  } catch (const std::bad_alloc&) {
-    // The remaining requests have finished, with an error. Finish the earlier puts too, because callers of
-    // unfinished_puts() rely on puts finishing in order.
-    finish_puts(/*wait=*/true);
+// Each retry gets a write of its own, so that a value that cannot be written does not fail its neighbours.
+void FileStore::retry_failed() noexcept {
+  while (!retries_.empty()) {
+    Attempt attempt = std::move(retries_.front());
+    retries_.pop_front();
+    submit();
+    try_write(std::move(attempt));
+    submit();
   }
 }
 
-// Reserves space for the put's record, which the next commit() writes. Returns false if the put cannot be
-// batched, for example because it requires eviction or its key is already in staged_.
-bool FileStore::try_stage(PutRequest& put) noexcept {
-  const auto status = check_store_options(contains(put.key), put.options);
-  const auto same = [&put](const Staged& other) { return other.put->key == put.key; };
-  const bool batchable = status == nvme::kSuccess && !file_.is_full() &&
-                         put.value.size <= max_value_bytes() && writer_.fits(put.value.size) &&
-                         index_.has_space(staged_.size() + 1) &&
-                         staged_.size() < CardFile::kMaxBatchRecords && std::ranges::none_of(staged_, same);
-  if (!batchable) return false;
-  staged_.push_back({writer_.reserve(put.key, put.value), &put});
-  ++unsent_;
+// Takes one step that needs no waiting. Returns false if there is none.
+bool FileStore::advance() noexcept {
+  submit();
+  file_.poll_ring();
+  if (victim_ && advance_reclaim()) return true;
+  if (!writes_.empty() && file_.write_ended()) {
+    finish_oldest_write();
+    return true;
+  }
+  // The victim's erasure should share the next sync.
+  if (!victim_) writer_.sync_if_due();
+  return false;
+}
+
+// Blocks until no write is in flight and no segment is being freed. Failed requests stay in retries_.
+void FileStore::await_all() noexcept {
+  while (true) {
+    if (advance()) continue;
+    if (!writes_.empty()) {
+      finish_oldest_write();
+    } else if (victim_) {
+      victim_->copies->wait();
+    } else {
+      return;
+    }
+  }
+}
+
+// Frees entries of the index if necessary. With small values, it reaches max_keys before the file is full.
+bool FileStore::ensure_key_space(const WriteRequest& request) {
+  if (index_.has_space(staged_ + 1) || request.kind == RecordKind::removed || contains(request.key))
+    return true;
+  await_all();
+  while (!index_.has_space(1)) {
+    if (!reclaim()) return false;
+  }
   return true;
 }
 
-// Starts a single write for all staged records that have not been submitted yet.
-void FileStore::commit() noexcept {
-  if (unsent_ == 0) return;
-  const auto first = staged_.size() - unsent_;
-  std::vector<CardFile::RecordBuffers> pieces;
-  pieces.reserve(unsent_);
-  for (std::size_t i = first; i < staged_.size(); ++i) {
-    const Value& value = staged_[i].put->value;
-    pieces.push_back({nvme::wire_bytes(staged_[i].record.header), value.view(), has_record_layout(value)});
-  }
-  const auto begin = staged_[first].record.entry.offset();
-  file_.start_write(layout_.file_offset(segments_.active().index, begin), pieces);
-  staged_.back().ends_write = true;
-  unsent_ = 0;
-}
-
-// Requires that commit() has started the write of every record in staged_.
-void FileStore::finish_puts(bool wait) noexcept {
-  while (!staged_.empty() && (wait || file_.write_ended())) {
-    if (!file_.finish_write()) return retry_individually();
-    for (bool last = false; !last; staged_.pop_front()) {
-      on_written(staged_.front().record.entry);
-      staged_.front().put->status = nvme::kSuccess;
-      last = staged_.front().ends_write;
-    }
-  }
-}
-
-// Retries the puts of a failed write and all later staged puts, one at a time, in the next segment.
-void FileStore::retry_individually() noexcept {
-  log_write_error(errno);
-  while (file_.started_writes() > 0)
-    static_cast<void>(file_.finish_write());
-  const auto failed = std::exchange(staged_, {});
-  writer_.abandon_from(failed.front().record.entry);
-  try {
-    for (const Staged& item : failed)
-      item.put->status = put(item.put->key, item.put->value, item.put->options);
-  } catch (const std::bad_alloc&) {
-    log_write_error(ENOMEM);
-  }
+// Returns true if a value fits into the active segment and leaves space for the victim's remaining copies.
+bool FileStore::fits(std::uint32_t value_bytes) const noexcept {
+  const auto bytes = record_bytes(value_bytes, layout_.align);
+  if (!victim_) return writer_.fits(bytes, 1);
+  return writer_.fits(bytes + victim_->copies->remaining_bytes(), 1 + victim_->copies->remaining_records());
 }
 
 // Opens new segments until the value fits. One may not be enough, because the live records of reclaimed
 // segments are copied into it. Returns false on an I/O error.
 bool FileStore::ensure_space(std::uint32_t value_bytes) {
-  while (!writer_.fits(value_bytes)) {
-    if (!next_segment()) return false;
+  while (!fits(value_bytes)) {
+    await_all();
+    if (!fits(value_bytes) && !next_segment()) return false;
   }
-  writer_.sync_if_due();
   return true;
 }
 
-// Opens a new segment, and frees old segments as needed. Returns false on an I/O error or while a drive is
-// down or full. If it continued then, each failed put would consume a segment, and the card would
+// Opens a new segment, and starts to free a segment that replaces it. Returns false on an I/O error or while
+// a drive is down or full. If it continued then, each failed put would consume a segment, and the card would
 // eventually evict all of its values.
 bool FileStore::next_segment() {
-  return is_writable() && ensure_spares() && writer_.rotate() && ensure_spares();
+  if (!is_writable() || !ensure_spares() || !writer_.rotate()) return false;
+  if (has_spares()) return true;
+  if (!start_reclaim()) return false;
+  // New values must not fill the active segment if it may also have to take the copies of a second victim.
+  const bool next_is_certain = segments_.free_segments() > 0 || !segments_.is_pinned(victim_->segment);
+  return next_is_certain || ensure_spares();
 }
 
 // Returns true if enough segments are free. One is required, so that reclaim() can copy live records into it.
@@ -294,58 +372,116 @@ bool FileStore::has_spares() const noexcept {
 }
 
 bool FileStore::ensure_spares() {
+  if (victim_) await_all();
   while (!has_spares()) {
     if (!reclaim()) return false;
   }
   return true;
 }
 
-// Evicts values until some segment has few enough live records to copy, and frees that segment. Returns false
-// on an I/O error.
+// Frees one segment, and waits until it is erased. Returns false on an I/O error.
 bool FileStore::reclaim() {
-  if (!is_writable()) return false;
-  auto victim = segments_.choose_victim();
-  while (!victim) {
-    index_.evict();
-    victim = segments_.choose_victim();
-  }
-  if (*victim == segments_.active().index && !writer_.rotate()) return false;
-  return free_segment(*victim);
+  const auto erasures = segments_.erasures();
+  if (!start_reclaim()) return false;
+  await_all();
+  return segments_.erasures() > erasures;
 }
 
-// Copies the segment's live records to the end of the log, and erases the segment. Records that cannot be
-// copied are evicted, unless a drive is down or full. Returns false on an I/O error.
-bool FileStore::free_segment(std::uint32_t segment) {
-  // Make this segment the next to be reclaimed, in case an exception aborts this attempt. The originals of
-  // copied records are not marked stale, so they must leave the log before their copies do.
-  segments_.expedite(segment);
-  const auto records = reader_.list_records(segments_.info(segment));
+// Chooses a victim, and starts to read its live records. Requires that nothing is in flight. Returns false on
+// an I/O error.
+bool FileStore::start_reclaim() {
+  const auto segment = is_writable() ? choose_victim() : std::nullopt;
+  if (!segment) return false;
+  // Make this segment the next to be reclaimed, in case this attempt is aborted. The originals of copied
+  // records are not marked stale, so they must leave the log before their copies do.
+  segments_.expedite(*segment);
+  auto records = reader_.list_records(segments_.info(*segment));
   std::vector<Location> live;
   for (const TableEntry& record : records) {
     const auto location = index_.locate(record.kv_key());
-    if (location && location->entry.live() && location->entry.same_location(IndexEntry::of(record, segment)))
+    if (location && location->entry.live() && location->entry.same_location(IndexEntry::of(record, *segment)))
       live.push_back(*location);
   }
-  for (std::size_t first = 0; first < live.size(); first += layout_.drives)
-    relocate(std::span(live).subspan(first, std::min<std::size_t>(layout_.drives, live.size() - first)));
-  if (!is_writable()) return false;
-  index_.drop_segment(segment, records);
-  return writer_.erase(segment);
+  auto copies = std::make_unique<CopyReader>(file_, std::move(live));
+  victim_ = {.segment = *segment, .records = std::move(records), .copies = std::move(copies)};
+  return advance_reclaim() && victim_.has_value();
 }
 
-// Reads the records concurrently, and copies them to the end of the log. Skips a record after an I/O error,
-// or if the log has no space for it.
-void FileStore::relocate(std::span<const Location> locations) {
-  std::vector<std::optional<Value>> values(locations.size());
-  parallel_for(locations.size(), locations.size(), [&](std::size_t index) {
-    if (Value value; reader_.read_value(locations[index], value) == RecordState::valid) values[index] = value;
-  });
-  for (std::size_t index = 0; index < locations.size(); ++index) {
-    const auto& value = values[index];
-    if (!value || (!writer_.fits(value->size) && !writer_.rotate())) continue;
-    if (const auto copy = writer_.append(RecordKind::value, locations[index].entry.key, *value))
-      index_.relocate(locations[index], *copy);
+// Evicts values until some segment has few enough live records to copy. Returns that segment, after closing
+// and syncing it if necessary, or nullopt on an I/O error.
+std::optional<std::uint32_t> FileStore::choose_victim() {
+  while (true) {
+    const auto segment = segments_.choose_victim();
+    if (!segment) {
+      index_.evict();
+    } else if (writer_.is_synced(*segment)) {
+      return segment;
+    } else {
+      if (*segment == segments_.active().index && !writer_.rotate()) return std::nullopt;
+      // Choose again after the sync, because a mark that fails during the sync expedites another segment.
+      writer_.sync();
+    }
   }
+}
+
+// Takes the next step in freeing the victim: reads a round of live records, writes their copies, or erases
+// the victim after the last round. Returns false if the step must wait. Without memory, abandons the victim.
+bool FileStore::advance_reclaim() noexcept try {
+  if (victim_->awaited_writes > 0) return false;
+  CopyReader& reader = *victim_->copies;
+  if (reader.is_reading()) {
+    auto copies = reader.try_finish_round();
+    if (!copies) return false;
+    for (CopyReader::Copy& copy : *copies)
+      write_copy(std::move(copy));
+    // The older writes are awaited too, because they may replace values that were therefore not copied.
+    submit();
+    victim_->awaited_writes = writes_.size();
+  } else if (reader.remaining_records() > 0) {
+    reader.start_round();
+  } else {
+    start_erase();
+  }
+  return true;
+} catch (const std::bad_alloc&) {
+  victim_.reset();
+  return true;
+}
+
+// Skips the copy if its key has been overwritten, deleted or dropped since the read began, because the copy
+// would supersede the newer record in the log. Also skips the copy if the log has no space for it.
+void FileStore::write_copy(CopyReader::Copy copy) {
+  const nvme::KvKey& key = copy.original.entry.key;
+  const auto current = index_.locate(key);
+  const bool is_current =
+      current && current->entry.live() && current->entry.same_location(copy.original.entry);
+  if (!is_current || is_staged(key)) return;
+  if (!writer_.fits(record_bytes(copy.value.size, layout_.align), 1)) {
+    while (staged_ > 0)
+      finish_oldest_write();
+    if (!writer_.rotate()) return;
+  }
+  stage({{.key = key, .value = std::move(copy.value)}}, copy.original);
+  submit();
+}
+
+// Records that could not be copied are evicted with the victim, unless a drive is down or full.
+void FileStore::start_erase() noexcept {
+  submit();
+  if (!is_writable()) return victim_.reset();
+  writer_.start_erase(victim_->segment);
+  writes_.emplace_back();
+  victim_->awaited_writes = writes_.size();
+}
+
+// The victim's evicted records stay in the index until now, so that a Delete of their keys writes a
+// tombstone.
+void FileStore::on_erased(bool succeeded) noexcept {
+  if (succeeded) {
+    index_.drop_segment(victim_->segment, victim_->records);
+    segments_.release(victim_->segment);
+  }
+  victim_.reset();
 }
 
 }  // namespace akv::softcard

@@ -4,11 +4,15 @@
 #include <atomic>
 #include <chrono>
 #include <deque>
+#include <functional>
+#include <memory>
 #include <optional>
 #include <span>
+#include <vector>
 
 #include "softcard/common/log_rate_limiter.hpp"
 #include "softcard/store/card_file.hpp"
+#include "softcard/store/copy_reader.hpp"
 #include "softcard/store/lender.hpp"
 #include "softcard/store/log_reader.hpp"
 #include "softcard/store/log_writer.hpp"
@@ -26,8 +30,21 @@ struct PutRequest {
   nvme::Status status{nvme::kInternalError};  // output
 };
 
+// A put or a removal.
+struct WriteRequest {
+  RecordKind kind{RecordKind::value};
+  nvme::KvKey key;
+  Value value{};
+  std::uint8_t options{0};
+  // Receives the status that put() or remove() would return. Must neither throw nor use the store.
+  std::function<void(nvme::Status)> done{};
+};
+
 // Reads, allocate(), find(), touch(), walk() and stats() are thread-safe. All other operations require a
 // single writer. If memory for a value or a segment's table cannot be allocated, only that operation fails.
+//
+// Within a segment, puts, removals and the copies that free another segment are in flight together. The
+// writer finishes them all before it opens the next segment.
 class FileStore final : public Store {
  public:
   struct QueuedGet {
@@ -38,6 +55,8 @@ class FileStore final : public Store {
 
   // Opens the file and rebuilds the index. Throws the same exceptions as CardFile.
   explicit FileStore(const CardFileSpec& spec, std::chrono::seconds share_timeout = kDefaultShareTimeout);
+  // Waits for the I/O in flight, but does not finish the requests.
+  ~FileStore() override { file_.await_ring(); }
 
   [[nodiscard]] std::uint32_t max_value_bytes() const noexcept override { return layout_.max_value_bytes; }
   [[nodiscard]] SharedBytes allocate(std::size_t bytes) const override;
@@ -49,14 +68,17 @@ class FileStore final : public Store {
   [[nodiscard]] nvme::Status put(const nvme::KvKey& key, Value value, std::uint8_t options = 0) override;
   // Equivalent to put() for each request in order, but coalesces adjacent records into one write.
   void put_batch(std::span<PutRequest> puts) noexcept;
-  // Like put_batch(), but may return with writes in flight. A request must not be moved or destroyed until it
-  // has finished.
-  void start_batch(std::span<PutRequest> puts) noexcept;
-  // Finishes puts in the order in which they started. With `wait`, blocks until all puts have finished.
-  // Otherwise finishes only the puts whose writes have completed.
-  void finish_puts(bool wait) noexcept;
-  // Returns the number of unfinished puts, which are always the most recently started puts.
-  [[nodiscard]] std::size_t unfinished_puts() const noexcept { return staged_.size(); }
+  // Like put() or remove(), but usually returns before the record is written. The requests for a key take
+  // effect in call order. Call poll() or drain() afterwards.
+  void start(WriteRequest request) noexcept;
+  // Sends the records that have been started since the last call as one write.
+  void submit() noexcept;
+  // Calls submit(), finishes the requests whose writes have completed, and continues to free a segment. Call
+  // this again when the ring of file() has a completion. Copies that do not use the ring continue with the
+  // next request.
+  void poll() noexcept;
+  // Like poll(), but blocks until all requests, copies and stale marks have finished.
+  void drain() noexcept;
 
   // Starts a read on the caller's ring. When the read completes, CardFile::on_completion() returns a QueuedIo
   // that carries `tag`. If start_get() or finish_get() returns false, the caller must fall back to get().
@@ -76,29 +98,55 @@ class FileStore final : public Store {
   void invalidate_corrupt();
 
  private:
-  // A record with reserved space that is not yet written.
+  struct Attempt {
+    WriteRequest request;
+    unsigned failures{0};
+  };
+  // A record with reserved space that is not in the index yet.
   struct Staged {
     LogWriter::NewRecord record;
-    PutRequest* put{nullptr};
-    bool ends_write{false};
+    Attempt attempt;
+    std::optional<Location> original{};  // set if the record is a copy
+  };
+  // The records of one write. The write that erases the victim has none.
+  using Write = std::vector<Staged>;
+
+  // The segment that is being freed.
+  struct Victim {
+    std::uint32_t segment{0};
+    std::vector<TableEntry> records;
+    std::unique_ptr<CopyReader> copies;
+    std::size_t awaited_writes{0};  // leading writes_ that must finish before the victim's next step
   };
 
-  [[nodiscard]] nvme::Status write_record(RecordKind kind, const nvme::KvKey& key, const Value& value);
-  void on_written(const TableEntry& record) noexcept;
-  void log_write_error(int error);
+  [[nodiscard]] nvme::Status run(WriteRequest request) noexcept;
+  void try_write(Attempt attempt) noexcept;
+  [[nodiscard]] std::optional<nvme::Status> status_without_write(const WriteRequest& request) const;
+  [[nodiscard]] bool is_staged(const nvme::KvKey& key) const noexcept;
+  void stage(Attempt attempt, const std::optional<Location>& original = {}) noexcept;
+  void finish_oldest_write() noexcept;
+  void on_written(const Staged& staged) noexcept;
+  void on_write_failed(Write& write) noexcept;
+  void retry_or_fail(Attempt attempt, int error) noexcept;
+  void retry_failed() noexcept;
+  [[nodiscard]] bool advance() noexcept;
+  void await_all() noexcept;
 
-  [[nodiscard]] bool try_stage(PutRequest& put) noexcept;
-  void commit() noexcept;
-  void retry_individually() noexcept;
-
+  [[nodiscard]] bool ensure_key_space(const WriteRequest& request);
+  [[nodiscard]] bool fits(std::uint32_t value_bytes) const noexcept;
   [[nodiscard]] bool ensure_space(std::uint32_t value_bytes);
   [[nodiscard]] bool is_writable() const { return !file_.is_full() && !file_.is_down(); }
   [[nodiscard]] bool next_segment();
   [[nodiscard]] bool has_spares() const noexcept;
   [[nodiscard]] bool ensure_spares();
+
   [[nodiscard]] bool reclaim();
-  [[nodiscard]] bool free_segment(std::uint32_t segment);
-  void relocate(std::span<const Location> locations);
+  [[nodiscard]] bool start_reclaim();
+  [[nodiscard]] std::optional<std::uint32_t> choose_victim();
+  [[nodiscard]] bool advance_reclaim() noexcept;
+  void write_copy(CopyReader::Copy copy);
+  void start_erase() noexcept;
+  void on_erased(bool succeeded) noexcept;
 
   CardFile file_;
   const Superblock layout_;
@@ -108,8 +156,11 @@ class FileStore final : public Store {
   Lender lender_;
   LogReader reader_;
   LogWriter writer_;
-  std::deque<Staged> staged_;  // the last records of the log, which are not in the index yet
-  std::size_t unsent_{0};      // number of staged records whose write has not been started
+  std::deque<Write> writes_;     // started and not finished, oldest first
+  Write unsent_;                 // the last records of the log, whose write has not been started
+  std::size_t staged_{0};        // number of records in writes_ and unsent_
+  std::deque<Attempt> retries_;  // requests whose last attempt failed
+  std::optional<Victim> victim_;
   std::atomic<std::uint64_t> bytes_stored_{0};
   std::atomic<std::uint64_t> corrupt_{0};
   LogRateLimiter write_error_log_;

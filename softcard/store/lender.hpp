@@ -74,8 +74,8 @@ class Borrower {
   // Lends the record of `key` and returns its location on the drives. For eviction, a loan counts as a read.
   //
   // Returns nullopt if the card must handle the Retrieve itself: for example, if the key is absent, the value
-  // is smaller than kMinLentBytes or larger than `max_bytes`, too many loans are outstanding, or a drive has
-  // had an I/O error.
+  // is smaller than kMinLentBytes or larger than `max_bytes`, too many loans are outstanding, the record's
+  // segment is being freed, or a drive has had an I/O error.
   [[nodiscard]] std::optional<nvme::RecordPlace> lend(const nvme::KvKey& key, std::uint32_t max_bytes);
   // Ends one loan of a record's part on one drive, which the gateway has finished reading. Returns false if
   // the part is not lent.

@@ -14,12 +14,13 @@ namespace akv::softcard {
 // The first increment of the sequence number is large and random, to skip the unknown numbers of segments
 // whose headers were lost. If such a number were reused, the old records of that segment could pass as valid.
 // The large step also makes the first rotate() sync, which covers the unsynced writes of a killed card.
-LogWriter::LogWriter(CardFile& file, SegmentManager& segments, std::uint32_t max_unsynced_segments) noexcept
+LogWriter::LogWriter(CardFile& file, SegmentManager& segments, std::uint32_t max_unsynced_segments)
     : file_(file),
       segments_(segments),
       layout_(file.superblock()),
       sequence_step_(std::uint64_t{layout_.segments} + std::random_device{}()),
-      schedule_(max_unsynced_segments) {}
+      schedule_(max_unsynced_segments),
+      marker_(file, segments) {}
 
 void LogWriter::resume(SegmentInfo segment, SegmentScan scan) noexcept {
   segment.record_bytes = scan.record_bytes;
@@ -30,34 +31,14 @@ void LogWriter::resume(SegmentInfo segment, SegmentScan scan) noexcept {
   appendable_ = true;
 }
 
-bool LogWriter::fits(std::uint32_t value_bytes) const noexcept {
-  const auto records = segments_.active().record_bytes + record_bytes(value_bytes, layout_.align);
-  return appendable_ && segment_bytes_for(records, table_.size() + 1, layout_.align) <= layout_.segment_bytes;
+bool LogWriter::fits(std::uint64_t bytes, std::size_t records) const noexcept {
+  const auto total = segments_.active().record_bytes + bytes;
+  return appendable_ &&
+         segment_bytes_for(total, table_.size() + records, layout_.align) <= layout_.segment_bytes;
 }
 
-std::optional<TableEntry> LogWriter::append(RecordKind kind, const nvme::KvKey& key, const Value& value) {
-  const auto record = make_record(kind, key, value);
-  if (!file_.write(layout_.file_offset(segments_.active().index, record.entry.offset()),
-                   {nvme::wire_bytes(record.header), value.view(), has_record_layout(value)}))
-    return std::nullopt;
-  advance(record);
-  return record.entry;
-}
-
-LogWriter::NewRecord LogWriter::reserve(const nvme::KvKey& key, const Value& value) noexcept {
-  const auto record = make_record(RecordKind::value, key, value);
-  advance(record);
-  return record;
-}
-
-void LogWriter::abandon_from(const TableEntry& failed) noexcept {
-  std::erase_if(table_, [&](const TableEntry& entry) { return entry.unit >= failed.unit; });
-  segments_.resize_active(failed.offset() - layout_.align);
-  appendable_ = false;
-}
-
-LogWriter::NewRecord LogWriter::make_record(RecordKind kind, const nvme::KvKey& key,
-                                            const Value& value) const noexcept {
+LogWriter::NewRecord LogWriter::reserve(RecordKind kind, const nvme::KvKey& key,
+                                        const Value& value) noexcept {
   const SegmentInfo active = segments_.active();
   RecordHeader header{.kind = kind,
                       .key_length = key.length,
@@ -68,14 +49,10 @@ LogWriter::NewRecord LogWriter::make_record(RecordKind kind, const nvme::KvKey& 
                       .previous = last_crc_,
                       .lineage = read_lineage(value.view())};
   seal(header, layout_.salt);
-  return {header, table_entry(header, layout_.align + active.record_bytes, layout_.salt)};
-}
-
-void LogWriter::advance(const NewRecord& record) noexcept {
-  table_.push_back(record.entry);
-  last_crc_ = record.header.crc;
-  const auto end = record.entry.offset() + record_bytes(record.entry.value_bytes, layout_.align);
-  segments_.resize_active(end - layout_.align);
+  table_.push_back(table_entry(header, layout_.align + active.record_bytes, layout_.salt));
+  last_crc_ = header.crc;
+  segments_.resize_active(active.record_bytes + record_bytes(value.size, layout_.align));
+  return {header, table_.back()};
 }
 
 void LogWriter::seal_active() {
@@ -132,69 +109,33 @@ bool LogWriter::rotate() {
   return true;
 }
 
-bool LogWriter::erase(std::uint32_t segment) {
-  const std::array<std::byte, sizeof(SegmentHeader)> blank{};
-  if (!file_.write(layout_.file_offset(segment, 0), {blank})) {
-    segments_.expedite(segment);
-    return false;
-  }
-  segments_.release(segment);
-  return true;
+void LogWriter::start_erase(std::uint32_t segment) noexcept {
+  static constexpr std::array<std::byte, sizeof(SegmentHeader)> blank{};
+  const CardFile::RecordBuffers header{blank};
+  file_.start_write(layout_.file_offset(segment, 0), {&header, 1});
 }
 
-void LogWriter::mark_stale(const Location& location) {
+// A queued mark cannot hit a reused segment. Reuse needs a sync after the erasure, and each sync first waits
+// for the marks.
+void LogWriter::mark_stale(const Location& location) noexcept {
   const SegmentInfo segment = segments_.info(location.entry.segment);
   if (segment.sequence != location.sequence) return;  // the segment was reclaimed
-  file_.await_writes();
-  const auto offset = location.entry.offset();
-  const auto found = LogReader(file_).read_header(segment, offset);
-  const std::uint32_t marked = found ? found->header.crc ^ kStaleMask : 0;
-  const bool header_marked = file_.patch(
-      layout_.file_offset(segment.index, offset + offsetof(RecordHeader, crc)), nvme::wire_bytes(marked));
-  const bool table_marked = mark_in_table(segment, location.entry.unit);
-  if (header_marked && table_marked) return;
-  // The stale mark could not be written. Reclaim the segment next, so that the old record leaves the log
-  // before the newer record of the same key.
-  segments_.expedite(segment.index);
-  if (const auto occurrences = mark_error_log_.count(); occurrences != 0) {
-    log_event(Level::error, "record_not_marked",
-              {{"segment", segment.index}, {"offset", offset}, {"times", occurrences}});
+  if (segment.index == segments_.active().index) {
+    const auto entry = std::ranges::lower_bound(table_, location.entry.unit, {}, &TableEntry::unit);
+    if (entry != table_.end() && entry->unit == location.entry.unit)
+      entry->crc = header_crc(*entry, layout_.salt + segment.sequence) ^ kStaleMask;
   }
+  if (marker_.is_full()) await_marks();
+  marker_.add(segment, location.entry.unit);
 }
 
-// Marks the table entry of the record at `unit` as stale, in memory or on the drive. Returns false if the
-// entry on the drive cannot be found or written.
-bool LogWriter::mark_in_table(const SegmentInfo& segment, std::uint32_t unit) {
-  const auto stale_crc = [&](const TableEntry& entry) {
-    return header_crc(entry, layout_.salt + segment.sequence) ^ kStaleMask;
-  };
-  if (!segment.table_entries) {
-    // A segment that was closed without being sealed has no table to mark.
-    if (segment.index != segments_.active().index) return true;
-    const auto entry = std::ranges::lower_bound(table_, unit, {}, &TableEntry::unit);
-    if (entry != table_.end() && entry->unit == unit) entry->crc = stale_crc(*entry);
-    return true;
-  }
-  const auto table = layout_.file_offset(segment.index, table_offset(layout_, *segment.table_entries));
-  std::uint32_t low = 0;
-  std::uint32_t high = *segment.table_entries;
-  while (low < high) {
-    const auto middle = low + (high - low) / 2;
-    const auto offset = table + middle * sizeof(TableEntry);
-    std::array<std::byte, sizeof(TableEntry)> raw{};
-    if (!file_.read(offset, raw)) return false;
-    const auto entry = nvme::read_wire<TableEntry>(raw);
-    if (entry.unit == unit) {
-      const std::uint32_t marked = stale_crc(entry);
-      return file_.patch(offset + offsetof(TableEntry, crc), nvme::wire_bytes(marked));
-    }
-    if (entry.unit < unit) {
-      low = middle + 1;
-    } else {
-      high = middle;
-    }
-  }
-  return false;
+void LogWriter::await_marks() noexcept {
+  file_.await_ring();
+  marker_.flush();
+}
+
+bool LogWriter::is_synced(std::uint32_t segment) const noexcept {
+  return segments_.info(segment).sequence < schedule_.first_unsynced();
 }
 
 void LogWriter::sync_if_due() {
@@ -218,6 +159,7 @@ void LogWriter::start_sync() {
   finish_sync();
   // If no thread can be started, the sync is deferred to finish_sync().
   sync_ = std::async(kThreadIfPossible, [this] {
+    marker_.flush();
     if (file_.sync()) return;
     const int error = errno;
     if (const auto occurrences = sync_error_log_.count(); occurrences != 0)

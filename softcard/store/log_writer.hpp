@@ -11,6 +11,7 @@
 #include "softcard/store/card_file.hpp"
 #include "softcard/store/log_reader.hpp"
 #include "softcard/store/segment_manager.hpp"
+#include "softcard/store/stale_marker.hpp"
 #include "softcard/store/sync_schedule.hpp"
 
 namespace akv::softcard {
@@ -24,22 +25,18 @@ class LogWriter {
     TableEntry entry;
   };
 
-  LogWriter(CardFile& file, SegmentManager& segments, std::uint32_t max_unsynced_segments) noexcept;
+  // Throws std::system_error.
+  LogWriter(CardFile& file, SegmentManager& segments, std::uint32_t max_unsynced_segments);
 
   // Makes a segment that recovery has scanned the active segment, so that it can be sealed or appended to.
   void resume(SegmentInfo segment, SegmentScan scan) noexcept;
 
-  // Returns true if the active segment has space for a value and its table entry.
-  [[nodiscard]] bool fits(std::uint32_t value_bytes) const noexcept;
-  // Appends a record to the active segment. Requires that fits() is true. Returns nullopt and sets errno on
-  // an I/O error.
-  [[nodiscard]] std::optional<TableEntry> append(RecordKind kind, const nvme::KvKey& key, const Value& value);
-  // Like append(), but only reserves the space. The caller must write the record before the next rotate().
-  [[nodiscard]] NewRecord reserve(const nvme::KvKey& key, const Value& value) noexcept;
-  // Truncates the active segment before a reserved record whose write failed, and stops appending to the
-  // segment. The failed record and its successors may be partly on the drive, and recovery must not replay
-  // them after newer records.
-  void abandon_from(const TableEntry& failed) noexcept;
+  // Returns true if the active segment has space for `records` records of `bytes` in total, and for their
+  // table entries.
+  [[nodiscard]] bool fits(std::uint64_t bytes, std::size_t records) const noexcept;
+  // Reserves space for a record in the active segment. Requires that the record fits. Before the next
+  // rotate(), the caller must write the record, and mark it as stale if the write fails.
+  [[nodiscard]] NewRecord reserve(RecordKind kind, const nvme::KvKey& key, const Value& value) noexcept;
   // Makes fits() return false until the next rotate().
   void stop_appending() noexcept { appendable_ = false; }
 
@@ -47,24 +44,25 @@ class LogWriter {
   void seal_active();
   // Seals the active segment and opens a free one. Returns false if none is free, or on an I/O error.
   [[nodiscard]] bool rotate();
-  // Frees a closed segment that the index no longer refers to. Returns false on an I/O error.
-  [[nodiscard]] bool erase(std::uint32_t segment);
-  // Marks a record as stale on the drive. Call this after writing a newer record for the same key. If the
-  // newer record is later lost, a read of the key then misses instead of returning old data. If the mark
-  // cannot be written, the old record's segment is reclaimed next.
-  void mark_stale(const Location& location);
+  // Starts the write that erases a closed segment, like CardFile::start_write(). Requires is_synced().
+  void start_erase(std::uint32_t segment) noexcept;
+  // Marks a record as stale on the drive, in the background. Call this after writing a newer record for the
+  // same key. If the newer record is later lost, a read of the key then misses instead of returning old data.
+  void mark_stale(const Location& location) noexcept;
+  // Blocks until all stale marks have been written.
+  void await_marks() noexcept;
+  // Returns true if the segment's records are durable, and also the marks of the records that they
+  // superseded. If the segment were erased earlier, a power cut could restore those superseded records.
+  [[nodiscard]] bool is_synced(std::uint32_t segment) const noexcept;
 
   // Starts a sync in the background if one is due and none is running.
   void sync_if_due();
-  // Blocks until all finished writes are durable. A failed sync is logged and counts as a drive error.
+  // Blocks until all finished writes and all marks are durable. A failed sync is logged and counts as a
+  // drive error.
   void sync();
 
  private:
-  [[nodiscard]] NewRecord make_record(RecordKind kind, const nvme::KvKey& key,
-                                      const Value& value) const noexcept;
-  void advance(const NewRecord& record) noexcept;
   [[nodiscard]] bool write_footer(std::uint64_t offset, std::span<const std::byte> footer);
-  [[nodiscard]] bool mark_in_table(const SegmentInfo& segment, std::uint32_t unit);
   [[nodiscard]] LogPosition position() const noexcept;
   [[nodiscard]] bool is_syncing() const;
   void start_sync();
@@ -80,8 +78,8 @@ class LogWriter {
   std::uint64_t sequence_step_;     // increment of the sequence number for the next segment
   SyncSchedule schedule_;
   LogRateLimiter seal_error_log_;
-  LogRateLimiter mark_error_log_;
   LogRateLimiter sync_error_log_;
+  StaleMarker marker_;
   std::future<void> sync_;  // declared last, because the sync thread uses the other members
 };
 

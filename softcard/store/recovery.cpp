@@ -149,7 +149,7 @@ Round load_round(const CardFile& file, std::span<FoundSegment> remaining, std::s
 
 class Recovery {
  public:
-  Recovery(const CardFile& file, SegmentManager& segments, RecordIndex& index, LogWriter& writer)
+  Recovery(CardFile& file, SegmentManager& segments, RecordIndex& index, LogWriter& writer)
       : file_(file),
         reader_(file),
         segments_(segments),
@@ -167,7 +167,7 @@ class Recovery {
   void restore_stale_marks(const FoundSegment& segment, std::vector<TableEntry>& records);
   void enforce_max_keys();
 
-  const CardFile& file_;
+  CardFile& file_;
   const LogReader reader_;
   SegmentManager& segments_;
   RecordIndex& index_;
@@ -305,14 +305,17 @@ void Recovery::enforce_max_keys() {
   while (!index_.has_space(0) && dropped_ + 1 < replayed_) {
     const std::uint32_t oldest = found_[dropped_].info.index;
     index_.drop_segment(oldest, reader_.list_records(segments_.info(oldest)));
-    if (!writer_.erase(oldest)) return;
+    if (!writer_.is_synced(oldest)) writer_.sync();
+    writer_.start_erase(oldest);
+    if (!file_.finish_write()) return segments_.expedite(oldest);
+    segments_.release(oldest);
     ++dropped_;
   }
 }
 
 }  // namespace
 
-void recover(const CardFile& file, SegmentManager& segments, RecordIndex& index, LogWriter& writer) {
+void recover(CardFile& file, SegmentManager& segments, RecordIndex& index, LogWriter& writer) {
   Recovery(file, segments, index, writer).run();
 }
 

@@ -13,6 +13,6 @@ inline constexpr const char* kDriveRemedy =
 
 // Fills the empty `segments` and `index`, repairs damaged tables, and leaves `writer` at the end of the log.
 // Logs its progress. Throws std::system_error if a segment's header cannot be read.
-void recover(const CardFile& file, SegmentManager& segments, RecordIndex& index, LogWriter& writer);
+void recover(CardFile& file, SegmentManager& segments, RecordIndex& index, LogWriter& writer);
 
 }  // namespace akv::softcard

@@ -90,7 +90,8 @@ void SegmentManager::release(std::uint32_t segment) noexcept {
 bool SegmentManager::try_pin(std::uint32_t segment, std::uint64_t sequence) noexcept {
   const std::lock_guard lock(mutex_);
   const bool within_limit = pins_.contains(segment) || pins_.size() + 1 < segments_.size() / 2;
-  if (!within_limit || segments_[segment].info.sequence != sequence) return false;
+  const Segment& state = segments_[segment];
+  if (!within_limit || state.info.sequence != sequence || state.expedited) return false;
   ++pins_[segment];
   return true;
 }

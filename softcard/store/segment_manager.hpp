@@ -45,8 +45,9 @@ class SegmentManager {
   // Frees a closed segment that has no live records.
   void release(std::uint32_t segment) noexcept;
 
-  // Pins the segment. Returns false instead if its sequence number is no longer `sequence`, or if half of all
-  // segments would then be pinned.
+  // Pins the segment. Returns false instead if its sequence number is no longer `sequence`, if half of all
+  // segments would then be pinned, or after expedite(), because the writer then counts on reusing the
+  // segment.
   [[nodiscard]] bool try_pin(std::uint32_t segment, std::uint64_t sequence) noexcept;
   // Pins are reference-counted, so each pin needs a matching unpin().
   void pin(std::uint32_t segment) noexcept;

@@ -100,8 +100,7 @@ TEST_P(FileModes, RetriesFailedWrite) {
       FileStore store(file_spec());
       ASSERT_EQ(store.put(key_of("before"), value_of(3000, 1)), nvme::kSuccess);
       inject(words);
-      EXPECT_EQ(store.put(key_of("lost"), value_of(9000, 2)), nvme::kSuccess)
-          << "retried in the next segment";
+      EXPECT_EQ(store.put(key_of("lost"), value_of(9000, 2)), nvme::kSuccess);
       EXPECT_EQ(store.put(key_of("after"), value_of(3000, 3)), nvme::kSuccess);
     }
     faults_.clear();

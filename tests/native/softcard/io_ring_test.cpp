@@ -38,6 +38,11 @@ class QueuedIo : public ::testing::Test {
     EXPECT_EQ(has_record_layout(value), number % 2 == 0);
     return {key_of(std::to_string(number)), value};
   }
+  // Sends the put as a write of its own, and does not collect its completion.
+  static void start_write(FileStore& store, PutRequest& put) {
+    store.start({.key = put.key, .value = put.value, .done = [&put](auto status) { put.status = status; }});
+    store.submit();
+  }
   static void expect_values(Store& store, unsigned count) {
     EXPECT_EQ(store.stats().keys, count);
     for (unsigned number = 0; number < count; ++number)
@@ -144,14 +149,31 @@ TEST_F(Ring, KeepsWritesInFlightAndIndexesThemOnlyOnceWritten) {
   std::array<PutRequest, 8> puts;
   for (unsigned number = 0; number < puts.size(); ++number) {
     puts[number] = request_for(store, number);
-    store.start_batch({&puts[number], 1});
+    start_write(store, puts[number]);
   }
   EXPECT_EQ(store.file().ring()->in_flight(), puts.size());
   EXPECT_TRUE(tracker_of(store).oldest());
   EXPECT_EQ(store.stats().keys, 0U);
-  store.finish_puts(/*wait=*/true);
+  store.drain();
   EXPECT_FALSE(tracker_of(store).oldest());
   expect_values(store, puts.size());
+}
+
+TEST_F(Ring, RefusalsAndRemovalsDoNotWaitForOtherKeys) {
+  FileStore store(direct_spec());
+  ASSERT_EQ(store.put(key_of("old"), value_of(100, 1)), nvme::kSuccess);
+  PutRequest put = request_for(store, 0);
+  start_write(store, put);
+  std::vector<nvme::Status> statuses;
+  const auto done = [&](nvme::Status status) { statuses.push_back(status); };
+  store.start({.key = key_of("old"), .options = nvme::kStoreOnlyIfKeyIsNew, .done = done});
+  store.start({.kind = RecordKind::removed, .key = key_of("absent"), .done = done});
+  store.start({.kind = RecordKind::removed, .key = key_of("old"), .done = done});
+  store.submit();
+  EXPECT_EQ(store.file().ring()->in_flight(), 2U);
+  store.drain();
+  EXPECT_EQ(statuses, (std::vector{nvme::kKvKeyExists, nvme::kKvKeyDoesNotExist, nvme::kSuccess}));
+  expect_values(store, 1);
 }
 
 // The file size limit cuts the third write short and fails all later ones.
@@ -167,9 +189,9 @@ TEST_F(Ring, FailedWriteFailsOnlyItselfAndLaterOnes) {
     ASSERT_EQ(::setrlimit(RLIMIT_FSIZE, &lowered), 0);
     for (unsigned number = 0; number < puts.size(); ++number) {
       puts[number] = request_for(store, number);
-      store.start_batch({&puts[number], 1});
+      start_write(store, puts[number]);
     }
-    store.finish_puts(/*wait=*/true);
+    store.drain();
     ASSERT_EQ(::setrlimit(RLIMIT_FSIZE, &original), 0);
     std::signal(SIGXFSZ, handler);
     for (unsigned number = 0; number < puts.size(); ++number)

@@ -15,6 +15,15 @@ namespace {
 
 constexpr std::uint32_t kLentBytes = nvme::kMinLentBytes;
 
+TEST(Pins, AreRefusedForASegmentThatIsBeingFreed) {
+  SegmentManager segments(16, 4096);
+  segments.activate({.index = 0, .sequence = 1});
+  segments.activate({.index = 1, .sequence = 2});
+  segments.expedite(0);
+  EXPECT_FALSE(segments.try_pin(0, 1));
+  EXPECT_TRUE(segments.try_pin(1, 2));
+}
+
 TEST(DriveExtents, MatchTheSplitOfAnIo) {
   std::mt19937_64 random(1);
   for (int round = 0; round < 2000; ++round) {

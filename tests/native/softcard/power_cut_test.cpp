@@ -32,6 +32,7 @@ class VolatileDrives {
     Write& write = drive_of(fd).writes.emplace_back(Write{offset, {}});
     for (const iovec& vector : vectors)
       write.bytes += std::string_view(static_cast<const char*>(vector.iov_base), vector.iov_len);
+    EXPECT_FALSE(erases_unsynced_segment(drive_of(fd)));
     ++position_;
     written_.notify_all();
   }
@@ -48,13 +49,20 @@ class VolatileDrives {
     }
     if (position_ == cut_) return;
     drive.synced_writes = covered_writes;
-    drive.synced_position = covered_position;
+    drive.previous_synced_position = std::exchange(drive.synced_position, covered_position);
     drive.synced_size = fs::file_size(drive.path);
   }
 
   [[nodiscard]] std::size_t position() const {
     const std::lock_guard lock(mutex_);
     return position_;
+  }
+
+  // Returns the position up to which the stale marks of all changes were synced. A sync waits only for the
+  // marks that precede its start, so it may cover a record without the marks that the record causes.
+  [[nodiscard]] std::size_t marks_synced() const {
+    const std::lock_guard lock(mutex_);
+    return std::ranges::min(drives_, {}, &Drive::previous_synced_position).previous_synced_position;
   }
 
   // Makes syncs hang, or lets them continue.
@@ -83,11 +91,22 @@ class VolatileDrives {
     std::vector<Write> writes{};
     std::size_t synced_writes{0};
     std::size_t synced_position{0};
+    std::size_t previous_synced_position{0};
   };
 
   Drive& drive_of(int fd) {
     const auto name = fs::read_symlink("/proc/self/fd/" + std::to_string(fd)).filename();
     return *std::ranges::find(drives_, name, [](const Drive& drive) { return drive.path.filename(); });
+  }
+
+  // Returns true if the drive's last write blanks a segment header that was never synced. The marks that the
+  // segment's records caused could then be lost with the records, which random cuts almost never show.
+  static bool erases_unsynced_segment(const Drive& drive) {
+    const Write& last = drive.writes.back();
+    if (last.bytes.find_first_not_of('\0') != std::string::npos) return false;
+    return std::ranges::any_of(std::span(drive.writes).subspan(drive.synced_writes), [&](const Write& write) {
+      return write.offset == last.offset && write.bytes.starts_with("ASEG");
+    });
   }
 
   // Each drive has its own sector size and luck.
@@ -133,11 +152,13 @@ class PowerCuts : public FileModes {
     std::size_t acknowledged{0};  // the drive's position
   };
 
-  PowerCuts() {
-    inject("file-write error after=1000000000");  // a pending fault keeps the writes out of io_uring
-  }
+  PowerCuts() { reset_faults(); }
   ~PowerCuts() override { set_event_sink(sink_); }
 
+  void reset_faults() {
+    faults_.clear();
+    inject("file-write error after=1000000000");  // a pending fault keeps the writes out of io_uring
+  }
   static nvme::KvKey key(unsigned number) { return key_of(std::to_string(number)); }
   static Value value(unsigned seed) {
     static const Value noise = value_of(110'000, 0);
@@ -171,6 +192,7 @@ class PowerCuts : public FileModes {
       ASSERT_NO_FATAL_FAILURE(run_until_cut(1 + rng_() % (max_writes * drives)));
     }
     EXPECT_GT(values_checked_, 5 * cuts);
+    EXPECT_GT(evicted_keys_changed_, cuts / 10);
   }
 
   // Cuts the power after `writes`, which may be during the start.
@@ -180,10 +202,14 @@ class PowerCuts : public FileModes {
     {
       FileStore store(card_);
       if (drives.position() < writes) check_contents(store);
+      // Slow reads let the stale marks and the copies fall behind the stores.
+      if (rng_() % 2 == 0) inject("file-read delay ms=1");
       while (drives.position() < writes && !HasFailure()) {
         change_something(store, drives);
         moves[drives.position()] = store.stats().moves;
       }
+      reset_faults();
+      store.drain();
       moves[writes] = store.stats().moves;
       for (unsigned number = 0; number < kKeys; ++number) {
         if (!store.contains(key(number))) promised_.erase(number);
@@ -191,9 +217,16 @@ class PowerCuts : public FileModes {
     }
     const std::size_t synced = drives.reboot(rng_);
     unsynced_moves_ += moves[writes] - std::prev(moves.upper_bound(synced))->second;
+    forget_outdated_versions(synced, drives.marks_synced());
+  }
+
+  // A synced record supersedes the older versions by itself, unless a later change has marked it as stale.
+  // Then only its own marks do.
+  void forget_outdated_versions(std::size_t synced, std::size_t marks_synced) {
     for (unsigned number = 0; number < kKeys; ++number) {
       auto& changes = history_[number];
-      while (changes.size() > 1 && changes[1].acknowledged <= synced)
+      const std::size_t durable = changes.back().acknowledged <= synced ? synced : marks_synced;
+      while (changes.size() > 1 && changes[1].acknowledged <= durable)
         changes.erase(changes.begin());
       if (changes.size() > 1) promised_.erase(number);
       for (Change& change : changes)
@@ -201,27 +234,41 @@ class PowerCuts : public FileModes {
     }
   }
 
+  // Starts a few requests, and usually leaves their marks and copies unfinished.
   void change_something(FileStore& store, const VolatileDrives& drives) {
-    if (const unsigned number = pick_key(); rng_() % 5 == 0) {
-      ASSERT_NE(store.remove(key(number)), nvme::kInternalError);
-      history_[number].push_back({std::nullopt, drives.position()});
-      return;
-    }
-    std::vector<std::pair<unsigned, unsigned>> versions(1 + rng_() % 4);
-    std::vector<PutRequest> puts;
-    for (auto& [number, seed] : versions) {
-      number = pick_key();
-      seed = static_cast<unsigned>(rng_());
-      puts.push_back({key(number), value(seed)});
+    for (auto count = 1 + rng_() % 4; count > 0; --count) {
+      const Version version = rng_() % 8 == 0 ? std::nullopt : Version(static_cast<unsigned>(rng_()));
+      start_change(store, drives, pick_key_to_change(store), version);
       static_cast<void>(store.touch(key(pick_key())));
     }
-    store.put_batch(puts);
-    for (const PutRequest& put : puts)
-      ASSERT_EQ(put.status, nvme::kSuccess);
-    for (const auto& [number, seed] : versions) {
-      history_[number].push_back({seed, drives.position()});
-      promised_.insert(number);
-    }
+    if (rng_() % 8 == 0) return store.drain();
+    store.poll();
+  }
+
+  void start_change(FileStore& store, const VolatileDrives& drives, unsigned number, Version version) {
+    const auto done = [this, &drives, number, version](nvme::Status status) {
+      EXPECT_TRUE(status == nvme::kSuccess || (!version && status == nvme::kKvKeyDoesNotExist));
+      history_[number].push_back({version, drives.position()});
+      if (version) promised_.insert(number);
+    };
+    store.start({.kind = version ? RecordKind::value : RecordKind::removed,
+                 .key = key(number),
+                 .value = version ? value(*version) : Value{},
+                 .done = done});
+  }
+
+  // Favours two kinds of keys. An evicted key may still have a record in an old segment. Repeated changes of
+  // one key empty the newest segments, which are then reclaimed before that old segment.
+  unsigned pick_key_to_change(const FileStore& store) {
+    if (rng_() % 3 == 0) return last_changed_;
+    const auto is_evicted = [&](unsigned number) {
+      return history_[number].back().version && !store.contains(key(number));
+    };
+    last_changed_ = pick_key();
+    for (auto tries = rng_() % 8; tries > 0 && !is_evicted(last_changed_); --tries)
+      last_changed_ = pick_key();
+    if (is_evicted(last_changed_)) ++evicted_keys_changed_;
+    return last_changed_;
   }
 
   // A key has its last synced version or a later one. What one start shows, no later start may go behind.
@@ -262,6 +309,8 @@ class PowerCuts : public FileModes {
   std::set<unsigned> promised_;               // keys that must survive unless they were being moved
   std::uint64_t unsynced_moves_{0};
   std::uint64_t values_checked_{0};
+  std::uint64_t evicted_keys_changed_{0};
+  unsigned last_changed_{0};
 };
 INSTANTIATE_TEST_SUITE_P(PageCacheAndDirect, PowerCuts, ::testing::Bool());
 
