@@ -22,7 +22,8 @@ from bench.suites import (
     failures,
     host_memory,
     lookup,
-    peers,
+    peers_disk,
+    peers_memory,
     restore,
     scheduler_cpu,
     serving,
@@ -36,7 +37,8 @@ SUITES: dict[str, Callable[[Options, Result], None]] = {
     "size": size.run,
     "agents": agents.run,
     "host-memory": host_memory.run,
-    "peers": peers.run,
+    "peers-disk": peers_disk.run,
+    "peers-memory": peers_memory.run,
     "restore": restore.run,
     "lookup": lookup.run,
     "eviction": eviction.run,
@@ -47,13 +49,15 @@ SUITES: dict[str, Callable[[Options, Result], None]] = {
     "scheduler-cpu": scheduler_cpu.run,
     "serving": serving.run,
 }
+_GROUPS = {"peers": ["peers-disk", "peers-memory"]}
 # The simulations and predictions, with the functions that render their tables. A repeat uses another seed.
 _SIMULATIONS = {"host-memory": host_memory.tables, "agents": agents_report.tables, "size": size.table}
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
     parsed = vars(_parser().parse_args(arguments))
-    names, output = parsed.pop("suites"), parsed.pop("output")
+    names = [name for word in parsed.pop("suites") for name in _GROUPS.get(word, [word])]
+    output = parsed.pop("output")
     repeats = parsed.pop("repeats") or (1 if parsed["quick"] else None)
     for name in names:
         options = Options(repeats=repeats or (3 if name in _SIMULATIONS else 5), **parsed)
@@ -79,6 +83,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 def _parser() -> argparse.ArgumentParser:
     listing = "\n".join(f"  {name:16} {str(run.__doc__).splitlines()[0]}" for name, run in SUITES.items())
+    listing += "".join(f"\n  {group:16} Runs {' and '.join(names)}." for group, names in _GROUPS.items())
     parser = argparse.ArgumentParser(
         "python -m bench",
         description=__doc__,
@@ -86,12 +91,12 @@ def _parser() -> argparse.ArgumentParser:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     add = parser.add_argument
-    add("suites", nargs="+", choices=SUITES, metavar="NAME")
+    add("suites", nargs="+", choices=[*SUITES, *_GROUPS], metavar="NAME")
     add("--repeats", type=_positive, help="samples per case (default: 5; simulations: 3)")
     add("--quick", action="store_true", help="a short smoke test, whose results are never published")
     add("--output", type=Path, default="build/bench", help="directory for results (default: %(default)s)")
     add("--sizes", type=_sizes, help="block sizes, such as 256K,2M (peers)")
-    add("--batches", type=_sizes, help="blocks per call, such as 1,32 (peers)")
+    add("--batches", type=_sizes, help="blocks per call, such as 1,32 (peers-memory)")
     add("--systems", type=lambda text: text.split(","), help="columns to measure (peers, failures, serving)")
     add("--trace", type=Path, help="Mooncake or agentic trace (default: generated conversations)")
     add("--peers-dir", type=Path, default="build/peers", help="peer installation (default: %(default)s)")

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass
 from pathlib import Path
+
+from bench.results import require
 
 
 @dataclass(frozen=True)
@@ -17,3 +20,9 @@ class Options:
     systems: list[str] | None
     trace: Path | None
     peers_dir: Path
+
+    def select_systems(self, known: Collection[str]) -> list[str]:
+        """Return the systems to measure. Raises BenchmarkError if `--systems` names an unknown one."""
+        names = self.systems or list(known)
+        require(set(names) <= set(known), f"unknown system in {names}; choose from {', '.join(known)}")
+        return names

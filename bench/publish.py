@@ -12,7 +12,7 @@ from pathlib import Path
 from bench.agents import report as agents_report
 from bench.failures import report
 from bench.results import REPO_ROOT, Result
-from bench.suites import host_memory, size
+from bench.suites import host_memory, peers_disk, size
 
 PAGES = ("docs/performance.md", "docs/failures.md")
 
@@ -21,12 +21,13 @@ _RENDERERS = {
     "agents": agents_report.summary,
     "failures": report.details,
     "host-memory": host_memory.tables,
+    "peers-disk": peers_disk.tables,
     "size": size.table,
 }
 # The tables that the manual shows of these benchmarks. The raw data has all of them.
 _TABLES = {
     "encryption": ["dataplane CPU s/GB"],
-    "peers": ["GB/s"],
+    "peers-memory": ["GB/s"],
     "scheduler-cpu": ["scheduler's thread, CPU ms"],
     "serving": ["two replicas"],
     "sharing": ["% hits", "bytes written per new byte", "% of reads from peers"],

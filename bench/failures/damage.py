@@ -39,6 +39,8 @@ def flip_values(extents: list[Extent], values: list[bytes]) -> None:
     """
     intact = list(values)
     for path, offset, length in extents:
+        if not intact:
+            return
         with path.open("r+b", buffering=0) as file:
             content = os.pread(file.fileno(), length, offset)
             for value in [value for value in intact if value in content]:

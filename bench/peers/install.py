@@ -10,13 +10,17 @@ from pathlib import Path
 
 from bench.results import BenchmarkError
 
-# Mooncake's non-CUDA build needs no GPU driver, but still links libcudart.
-WHEELS = {
+# Installed with --no-deps, because its storage backends need neither CUDA nor most of its other dependencies.
+LMCACHE = "lmcache==0.5.7.post1"
+# The packages of all systems whose names start with the key.
+_WHEELS = {
+    # Mooncake's non-CUDA build needs no GPU driver, but still links libcudart.
     "mooncake": ("mooncake-transfer-engine-non-cuda==0.3.13.post1", "nvidia-cuda-runtime-cu12", "requests"),
-    "lmcache-resp": ("torch==2.13.0", "numpy"),
+    "lmcache": (
+        *(LMCACHE, "lmcache-rust-raw-block-io==0.5.7rc2", "torch==2.13.0"),
+        *("cachetools", "cryptography", "numba", "numpy", "sortedcontainers"),
+    ),
 }
-# Installed with --no-deps: its native client needs only torch.
-LMCACHE = "lmcache==0.5.6"
 REDIS_PACKAGES = (
     "redis-server",
     "redis-tools",
@@ -63,15 +67,27 @@ def install(directory: Path, peers: Sequence[str]) -> Installation:
     installation.directory.mkdir(parents=True, exist_ok=True)
     if not installation.python.exists():
         run_command(sys.executable, "-m", "venv", str(installation.directory / "venv"))
-    wheels = [wheel for peer in peers for wheel in WHEELS.get(peer, ())]
+    pip_install = (installation.python, "-m", "pip", "install", "-q")
+    wheels = _wheels(peers)
+    if LMCACHE in wheels:
+        wheels.remove(LMCACHE)
+        run_command(*pip_install, "--no-deps", LMCACHE)
     if wheels:
-        run_command(str(installation.python), "-m", "pip", "install", "-q", *wheels)
+        run_command(*pip_install, *wheels)
     if "lmcache-resp" in peers:
-        run_command(str(installation.python), "-m", "pip", "install", "-q", "--no-deps", LMCACHE)
         _unpack(installation, "redis-server", REDIS_PACKAGES)
     if "vllm-fs" in peers:
         _unpack(installation, "bindfs", ("bindfs", "libfuse2"))
     return installation
+
+
+def pinned_packages(peers: Sequence[str]) -> list[str]:
+    return [wheel for wheel in _wheels(peers) if "==" in wheel]
+
+
+def _wheels(peers: Sequence[str]) -> list[str]:
+    projects = {peer.partition("-")[0] for peer in peers}
+    return [wheel for project in sorted(projects) for wheel in _WHEELS.get(project, ())]
 
 
 def _unpack(installation: Installation, program: str, packages: Sequence[str]) -> None:

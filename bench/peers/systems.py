@@ -29,12 +29,16 @@ class System:
     channel: connection.Connection[Any, Any]
     servers: Sequence[Process]
 
-    def run_case(self, size: int, batch: int, calls: int) -> dict[str, Any]:
-        """Run `worker.run_case` in the worker process."""
-        self.channel.send((size, batch, calls, [process.pid for process in (self.worker, *self.servers)]))
+    @property
+    def pids(self) -> list[int]:
+        return [process.pid for process in (self.worker, *self.servers)]
+
+    def call(self, function: str, *arguments: object) -> Any:
+        """Call a function of `bench.peers.worker` in the worker, with the client as its first argument."""
+        self.channel.send((function, arguments))
         require(self.channel.poll(_CASE_TIMEOUT), f"{self.worker.name} timed out")
         try:
-            return dict(self.channel.recv())
+            return self.channel.recv()
         except EOFError:
             raise BenchmarkError(f"{self.worker.name} failed:\n{self.worker.read_log()[-2000:]}") from None
 
@@ -55,17 +59,17 @@ class Launcher:
     def _akv(self, name: str) -> System:
         cluster = self.stack.enter_context(LocalCluster(capacity=self.capacity))
         servers = [cluster.gateway.dataplane, *cluster.cards]
-        return self._worker(name, [sys.executable], name, [cluster.gateway.socket], servers)
+        return self.start_worker(name, [sys.executable], name, [cluster.gateway.socket], servers)
 
     def _redis(self, name: str) -> System:
         peers = self.peers
         port = free_port(HOST)
         flags = ["--bind", HOST, "--port", port, "--save", "", "--maxmemory", self.capacity]
-        server = self._spawn(
+        server = self.spawn(
             name, f"LD_LIBRARY_PATH={peers.debian_libraries}", peers.debian / "usr/bin/redis-server", *flags
         )
         wait_for_port(server, port)
-        return self._worker(name, [peers.python], name.replace("-", "_"), [HOST, port], [server])
+        return self.start_worker(name, [peers.python], name.replace("-", "_"), [HOST, port], [server])
 
     def _mooncake(self, name: str) -> System:
         peers = self.peers
@@ -77,7 +81,7 @@ class Launcher:
             f"-http_metadata_server_host={HOST}",
             f"-http_metadata_server_port={http}",
         ]
-        master = self._spawn("mooncake-master", libraries, peers.mooncake_program("master"), *flags)
+        master = self.spawn("mooncake-master", libraries, peers.mooncake_program("master"), *flags)
         wait_for_port(master, rpc)
         wait_for_port(master, http)
         python, addresses = (
@@ -85,11 +89,13 @@ class Launcher:
             [f"http://{HOST}:{http}/metadata", f"{HOST}:{rpc}"],
         )
         arguments = [self.capacity, f"{HOST}:{storage_port}", *addresses]
-        storage = self._spawn("mooncake-storage", *python, "-m", "bench.peers.clients.mooncake", *arguments)
+        storage = self.spawn("mooncake-storage", *python, "-m", "bench.peers.clients.mooncake", *arguments)
         wait_until(lambda: "storage node ready" in storage.read_log(), storage.name, processes=[storage])
-        return self._worker(name, python, name, [f"{HOST}:{client_port}", *addresses], [master, storage])
+        # The client contributes no memory to Mooncake's pool, so every value travels to the storage node.
+        arguments = [0, f"{HOST}:{client_port}", *addresses]
+        return self.start_worker(name, python, name, arguments, [master, storage])
 
-    def _worker(
+    def start_worker(
         self,
         name: str,
         python: Sequence[object],
@@ -98,13 +104,13 @@ class Launcher:
         servers: Sequence[Process],
     ) -> System:
         path = self.directory / f"{name}.sock"
-        worker = self._spawn(
+        worker = self.spawn(
             f"{name}-worker", *python, "-m", "bench.peers.worker", path, adapter, self.memory, *arguments
         )
         wait_until(lambda: "worker ready" in worker.read_log(), worker.name, processes=[worker])
         return System(worker, self.stack.enter_context(connection.Client(str(path))), servers)
 
-    def _spawn(self, name: str, *command: object) -> Process:
+    def spawn(self, name: str, *command: object) -> Process:
         """Start a command, which may begin with NAME=VALUE environment settings."""
         command = (find_program("env"), f"PYTHONPATH={REPO_ROOT}", *command)
         return self.stack.enter_context(Process(name, command, self.directory / f"{name}.log"))

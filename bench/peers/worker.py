@@ -1,6 +1,6 @@
 """The client process of one cache: `python -m bench.peers.worker SOCKET ADAPTER MEMORY_BYTES ARGUMENT...`.
 
-It receives over SOCKET the arguments of `run_case`, and replies with the result.
+It receives over SOCKET the name and the arguments of one of `_FUNCTIONS`, and replies with the result.
 Standard library only.
 """
 
@@ -17,37 +17,83 @@ from typing import Any
 from bench.measure import cpu_seconds
 from bench.peers.clients.base import CacheClient
 
+INTACT, MISS, WRONG = "intact", "miss", "wrong value"
 _STAMP_BYTES = 32
+
+
+def new_keys(count: int) -> list[str]:
+    return [os.urandom(_STAMP_BYTES // 2).hex() for _ in range(count)]
+
+
+def stamp_of(key: str) -> bytes:
+    """Return the bytes at both ends of a key's value. They differ from the key, which caches also store."""
+    return key[::-1].encode()
+
+
+def transfer(client: CacheClient, operation: str, keys: list[str]) -> tuple[float, int]:
+    """PUT or GET one batch, and return the call's seconds and the number of wrong blocks.
+
+    Only the stamps are written and checked, because touching whole blocks would warm the CPU caches.
+    """
+    is_put = operation == "PUT"
+    stamps = list(zip(client.blocks, map(stamp_of, keys), strict=True))
+    for block, stamp in stamps:
+        block[:_STAMP_BYTES] = block[-_STAMP_BYTES:] = stamp if is_put else bytes(_STAMP_BYTES)
+    started = time.perf_counter()
+    (client.put if is_put else client.get)(keys)
+    seconds = time.perf_counter() - started
+    return seconds, sum(not block[:_STAMP_BYTES] == block[-_STAMP_BYTES:] == stamp for block, stamp in stamps)
+
+
+def audit(client: CacheClient, keys: list[str]) -> list[str]:
+    """Read each value separately, compare all its bytes, and return `INTACT`, `MISS` or `WRONG` per key."""
+    size = len(client.filler)
+    batch = len(client.blocks)
+    client.prepare(size, 1)
+    outcomes = [_audit_value(client, key) for key in keys]
+    client.prepare(size, batch)
+    return outcomes
+
+
+def _audit_value(client: CacheClient, key: str) -> str:
+    [block] = client.blocks
+    block[:] = bytes(len(block))
+    try:
+        client.get([key])
+    except LookupError:
+        return MISS
+    expected = stamp_of(key) + client.filler[_STAMP_BYTES:-_STAMP_BYTES] + stamp_of(key)
+    return INTACT if bytes(block) == expected else WRONG
 
 
 def run_case(client: CacheClient, size: int, batch: int, calls: int, pids: Sequence[int]) -> dict[str, Any]:
     """PUT `calls` batches of new blocks, GET each once, and delete them.
-
-    Every block carries its key at both ends. Only these stamps are written and checked between calls,
-    because touching whole blocks would warm the CPU caches.
 
     Returns:
         The number of `wrong_blocks`, and for `PUT` and `GET` the seconds spent in calls and the CPU
         seconds of the processes `pids`.
     """
     client.prepare(size, batch)
-    batches = [[os.urandom(_STAMP_BYTES // 2).hex() for _ in range(batch)] for _ in range(calls)]
+    batches = [new_keys(batch) for _ in range(calls)]
     result: dict[str, Any] = {"wrong_blocks": 0}
-    operations: dict[str, Callable[[list[str]], None]] = {"PUT": client.put, "GET": client.get}
-    for name, operation in operations.items():
+    for name in ("PUT", "GET"):
         seconds, cpu_before = 0.0, sum(map(cpu_seconds, pids))
         for keys in batches:
-            stamps = list(zip(client.blocks, map(str.encode, keys), strict=True))
-            for block, stamp in stamps:
-                block[:_STAMP_BYTES] = block[-_STAMP_BYTES:] = stamp if name == "PUT" else bytes(_STAMP_BYTES)
-            started = time.perf_counter()
-            operation(keys)
-            seconds += time.perf_counter() - started
-            for block, stamp in stamps:
-                result["wrong_blocks"] += not block[:_STAMP_BYTES] == block[-_STAMP_BYTES:] == stamp
+            call_seconds, wrong_blocks = transfer(client, name, keys)
+            seconds += call_seconds
+            result["wrong_blocks"] += wrong_blocks
         result[name] = (seconds, sum(map(cpu_seconds, pids)) - cpu_before)
     client.delete([key for keys in batches for key in keys])
     return result
+
+
+_FUNCTIONS: dict[str, Callable[..., object]] = {
+    "prepare": lambda client, size, batch: client.prepare(size, batch),
+    "uncache": lambda client, keys: client.uncache(keys),
+    "transfer": transfer,
+    "audit": audit,
+    "run_case": run_case,
+}
 
 
 def main() -> None:
@@ -57,7 +103,8 @@ def main() -> None:
         print("worker ready", flush=True)
         connection = listener.accept()
         while True:
-            connection.send(run_case(client, *connection.recv()))
+            function, parameters = connection.recv()
+            connection.send(_FUNCTIONS[function](client, *parameters))
 
 
 if __name__ == "__main__":

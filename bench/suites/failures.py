@@ -30,8 +30,7 @@ _TRIAL_TIMEOUT = 1200.0
 
 def run(options: Options, result: Result) -> None:
     """Wrong bytes, stalls and hits of akv, vLLM's filesystem tier and Mooncake Store under six faults."""
-    names = options.systems or list(TITLES)
-    require(set(names) <= set(TITLES), f"unknown system in {names}; choose from {', '.join(TITLES)}")
+    names = options.select_systems(TITLES)
     durations = dict.fromkeys(_FAULT_SECONDS, _QUICK_SECONDS) if options.quick else _FAULT_SECONDS
     # The systems run one at a time, so that no system stalls because another one is using the cores.
     trials = list(product(FAULTS, names)) * options.repeats
@@ -58,7 +57,7 @@ def run(options: Options, result: Result) -> None:
 
 def _install(directory: Path, names: Sequence[str]) -> tuple[Installation, dict[str, str]]:
     """Install the named systems, and return the installation and their versions."""
-    peers = install(directory, [name.split("-")[0] if "mooncake" in name else name for name in names])
+    peers = install(directory, names)
     versions = {"etcd": run_command(find_program("etcd"), "--version").split()[2]}
     if "vllm-fs" in names:
         run_command(REPO_ROOT / "tools/setup-engines")

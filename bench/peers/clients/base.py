@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import mmap
+import random
 from abc import ABC, abstractmethod
 from contextlib import suppress
 
@@ -13,6 +14,7 @@ class CacheClient(ABC):
     Attributes:
         memory: Stands in for an engine's host memory.
         blocks: One slice of `memory` per key of a batch.
+        filler: The initial content of each block, which a drive cannot compress.
     """
 
     def __init__(self, memory_bytes: int) -> None:
@@ -22,12 +24,14 @@ class CacheClient(ABC):
             memory.madvise(mmap.MADV_HUGEPAGE)
         self.memory = memoryview(memory)
         self.blocks: list[memoryview] = []
+        self.filler = b""
 
     def prepare(self, size: int, batch: int) -> None:
         """Lay out the blocks and fault in their pages. Not timed."""
         self.blocks = [self.memory[index * size : (index + 1) * size] for index in range(batch)]
+        self.filler = random.Random(size).randbytes(size)
         for block in self.blocks:
-            block[:] = b"\1" * size
+            block[:] = self.filler
 
     @abstractmethod
     def put(self, keys: list[str]) -> None: ...
@@ -35,6 +39,8 @@ class CacheClient(ABC):
     @abstractmethod
     def get(self, keys: list[str]) -> None: ...
 
-    @abstractmethod
-    def delete(self, keys: list[str]) -> None:
-        """Free the space for the next case. Not timed."""
+    def delete(self, keys: list[str]) -> None:  # noqa: B027 - only `peers-memory` deletes values
+        """Free the memory of values for the next case. Not timed."""
+
+    def uncache(self, keys: list[str]) -> None:  # noqa: B027 - only Mooncake has such copies
+        """Drop the copies in memory of values that are also on a drive. Not timed."""

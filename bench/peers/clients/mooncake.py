@@ -1,21 +1,27 @@
-"""Mooncake Store over TCP with registered memory. Run as a module, this is the storage node."""
+"""Mooncake Store with registered memory. Run as a module, this is the storage node."""
 
 from __future__ import annotations
 
 import ctypes
 import signal
 import sys
+import time
 
 from mooncake.store import MooncakeDistributedStore
 
 from bench.peers.clients.base import CacheClient
 
 _LOCAL_BUFFER_BYTES = 64 << 20
+_LEASE_TIMEOUT = 30.0
+_RETRY_SECONDS = 0.25
 
 
-def open_store(segment_bytes: int, endpoint: str, metadata_url: str, master: str) -> MooncakeDistributedStore:
+def open_store(
+    segment_bytes: int, endpoint: str, metadata_url: str, master: str, drive: str = ""
+) -> MooncakeDistributedStore:
     store = MooncakeDistributedStore()
-    if code := store.setup(endpoint, metadata_url, segment_bytes, _LOCAL_BUFFER_BYTES, "tcp", "", master):
+    arguments = (endpoint, metadata_url, segment_bytes, _LOCAL_BUFFER_BYTES, "tcp", "", master)
+    if code := store.setup(*arguments, enable_ssd_offload=bool(drive), ssd_offload_path=drive):
         raise OSError(f"Mooncake setup returned {code}")
     return store
 
@@ -25,11 +31,11 @@ def address_of(view: memoryview) -> int:
 
 
 class Client(CacheClient):
-    """A client that contributes no memory to Mooncake's pool, so every value travels to the storage node."""
+    """A client that is also a storage node, unless `segment_bytes` is 0."""
 
-    def __init__(self, memory_bytes: int, *addresses: str) -> None:
+    def __init__(self, memory_bytes: int, segment_bytes: str, *settings: str) -> None:
         super().__init__(memory_bytes)
-        self._store = open_store(0, *addresses)
+        self._store = open_store(int(segment_bytes), *settings)
         if code := self._store.register_buffer(address_of(self.memory), memory_bytes):
             raise OSError(f"register_buffer returned {code}")
 
@@ -49,6 +55,16 @@ class Client(CacheClient):
 
     def delete(self, keys: list[str]) -> None:
         self._store.remove_all(True)  # Forced: recently read values still hold a lease.
+
+    def uncache(self, keys: list[str]) -> None:
+        """Retry until the lease expires that the write to the drive took on the values."""
+        remaining = set(keys)
+        deadline = time.monotonic() + _LEASE_TIMEOUT
+        while remaining:
+            if time.monotonic() > deadline:
+                raise TimeoutError(f"{len(remaining)} values stayed in Mooncake's memory")
+            time.sleep(_RETRY_SECONDS)
+            remaining -= set(self._store.batch_replica_clear(list(remaining), self._store.get_hostname()))
 
 
 if __name__ == "__main__":

@@ -8,8 +8,18 @@ import pytest
 
 from bench.__main__ import SUITES, main
 from bench.results import Result
+from bench.suites import peers_disk
 
-_NEED_DOWNLOADS = ("host-memory", "agents", "peers", "failures", "vllm-ttft", "serving", "scheduler-cpu")
+_NEED_DOWNLOADS = (
+    "host-memory",
+    "agents",
+    "peers-disk",
+    "peers-memory",
+    "failures",
+    "vllm-ttft",
+    "serving",
+    "scheduler-cpu",
+)
 
 
 @pytest.mark.parametrize("name", [name for name in SUITES if name not in _NEED_DOWNLOADS])
@@ -18,3 +28,10 @@ def test_quick_run(name: str, tmp_path: Path) -> None:
     result = Result.model_validate_json((tmp_path / f"{name}.json").read_bytes())
     assert result.quick
     assert result.samples
+
+
+def test_akv_passes_the_faults_of_the_disk_comparison(tmp_path: Path) -> None:
+    main(["peers-disk", "--quick", "--systems=akv", f"--output={tmp_path}", f"--peers-dir={tmp_path}/peers"])
+    result = Result.model_validate_json((tmp_path / "peers-disk.json").read_bytes())
+    assert [row["akv"] for row in result.samples[peers_disk.SURVIVED].values()] == [[100], [100]]
+    assert [row["akv"] for row in result.samples[peers_disk.WRONG_VALUES].values()] == [[0], [0]]

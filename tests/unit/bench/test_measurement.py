@@ -13,7 +13,7 @@ from bench.__main__ import SUITES, main
 from bench.measure import LruCache, shuffled
 from bench.peers.clients.base import CacheClient
 from bench.peers.install import run_command
-from bench.peers.worker import run_case
+from bench.peers.worker import INTACT, MISS, WRONG, audit, new_keys, run_case, transfer
 from bench.results import BenchmarkError, Result
 from bench.suites.eviction import optimal_hits
 
@@ -54,6 +54,18 @@ def test_worker_counts_wrong_blocks(substitute: Substitute, calls: int, wrong: i
     cache = DictCache(substitute)
     assert run_case(cache, SIZE, BATCH, calls, [])["wrong_blocks"] == wrong
     assert not cache.values
+
+
+def test_audit_tells_a_miss_from_a_wrong_byte_between_the_stamps() -> None:
+    cache = DictCache(lambda keys, _: keys)
+    cache.prepare(SIZE, BATCH)
+    _, lost, damaged = keys = new_keys(BATCH)
+    transfer(cache, "PUT", keys)
+    cache.delete([lost])
+    value = bytearray(cache.values[damaged])
+    value[SIZE // 2] ^= 1
+    cache.values[damaged] = bytes(value)
+    assert audit(cache, keys) == [INTACT, MISS, WRONG]
 
 
 def test_ratios_pair_the_samples_of_each_repeat() -> None:
@@ -100,9 +112,9 @@ def test_selecting_cases_marks_the_result_as_partial(
     def measure_nothing(*_: object) -> None:
         """Stand in for a benchmark."""
 
-    monkeypatch.setitem(SUITES, "peers", measure_nothing)
-    main(["peers", option, f"--output={tmp_path}"])
-    result = Result.model_validate_json((tmp_path / "peers.json").read_bytes())
+    monkeypatch.setitem(SUITES, "peers-disk", measure_nothing)
+    main(["peers-disk", option, f"--output={tmp_path}"])
+    result = Result.model_validate_json((tmp_path / "peers-disk.json").read_bytes())
     assert result.partial == (option != "--repeats=1")
 
 

@@ -12,7 +12,7 @@ from pydantic import TypeAdapter
 
 from bench.measure import format_size, shuffled
 from bench.options import Options
-from bench.peers.install import LMCACHE, WHEELS, Installation, install, run_command
+from bench.peers.install import Installation, install, pinned_packages, run_command
 from bench.peers.systems import AKV, TITLES, Launcher
 from bench.results import Result, require
 from controlplane.base.programs import python_module
@@ -32,9 +32,8 @@ _WITH_RENO = (
 
 
 def run(options: Options, result: Result) -> None:
-    """Throughput of akv, Mooncake Store and LMCache's Redis client (downloads them)."""
+    """Throughput in memory of akv, Mooncake Store and LMCache's Redis client (downloads them)."""
     names = _selected(options)
-    require(set(names) <= set(TITLES), f"unknown system in {names}; choose from {', '.join(TITLES)}")
     install(options.peers_dir, names)
     # akv replaces BBR on its own connections, so BBR's pacing would slow down only the peers.
     launcher = _WITH_RENO if result.machine["tcp_congestion_control"].startswith("bbr") else ()
@@ -46,7 +45,7 @@ def run(options: Options, result: Result) -> None:
 
 
 def _selected(options: Options) -> list[str]:
-    return list(dict.fromkeys([AKV, *(options.systems or TITLES)]))
+    return list(dict.fromkeys([AKV, *options.select_systems(TITLES)]))
 
 
 def _measure(options: Options) -> Result:
@@ -55,20 +54,22 @@ def _measure(options: Options) -> Result:
     batches = options.batches or _BATCHES
     memory = max(sizes) * max(batches)
     sample_bytes = max((16 if options.quick else 256) << 20, memory)
-    packages = [LMCACHE, *(wheel for wheels in WHEELS.values() for wheel in wheels)]
-    result = Result(suite="peers", conditions={"bytes_per_sample": sample_bytes, "packages": packages})
+    packages = pinned_packages(names)
+    result = Result(suite="peers-memory", conditions={"bytes_per_sample": sample_bytes, "packages": packages})
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="akv-bench-")))
         peers = Installation(options.peers_dir.resolve())
         launcher = Launcher(stack, directory, peers, memory, _CAPACITY_IN_SAMPLES * sample_bytes)
         systems = {TITLES[name]: launcher.start(name) for name in names}
         for system, _ in product(systems.values(), range(_WARM_UP_SAMPLES)):
-            system.run_case(max(sizes), max(batches), sample_bytes // memory)
+            system.call("run_case", max(sizes), max(batches), sample_bytes // memory, [])
         for repeat, size, batch in product(range(options.repeats), sizes, batches):
             calls = sample_bytes // (size * batch)
             gigabytes = calls * batch * size / 1e9
             order = shuffled(systems, repeat, size, batch)
-            samples = {name: systems[name].run_case(size, batch, calls) for name in order}
+            samples = {
+                name: systems[name].call("run_case", size, batch, calls, systems[name].pids) for name in order
+            }
             for name, operation in product(systems, ("PUT", "GET")):
                 require(not samples[name]["wrong_blocks"], f"{name} returned wrong blocks")
                 seconds, cpu = samples[name][operation]
