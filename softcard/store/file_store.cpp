@@ -150,14 +150,6 @@ nvme::Status FileStore::run(WriteRequest request) noexcept {
   return result;
 }
 
-void FileStore::put_batch(std::span<PutRequest> puts) noexcept {
-  for (PutRequest& put : puts) {
-    const auto done = [&put](nvme::Status status) { put.status = status; };
-    start({.key = put.key, .value = put.value, .options = put.options, .done = done});
-  }
-  drain();
-}
-
 // A key has at most one request in flight, so the index alone decides a request's status.
 void FileStore::start(WriteRequest request) noexcept {
   while (is_staged(request.key) || !retries_.empty()) {

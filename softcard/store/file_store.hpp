@@ -7,7 +7,6 @@
 #include <functional>
 #include <memory>
 #include <optional>
-#include <span>
 #include <vector>
 
 #include "softcard/common/log_rate_limiter.hpp"
@@ -21,14 +20,6 @@
 #include "softcard/store/store.hpp"
 
 namespace akv::softcard {
-
-// One element of a put_batch() call.
-struct PutRequest {
-  nvme::KvKey key;
-  Value value;
-  std::uint8_t options{0};
-  nvme::Status status{nvme::kInternalError};  // output
-};
 
 // A put or a removal.
 struct WriteRequest {
@@ -66,8 +57,6 @@ class FileStore final : public Store {
   [[nodiscard]] Lender* lender() noexcept override { return &lender_; }
   [[nodiscard]] bool touch(const nvme::KvKey& key) override { return index_.touch(key); }
   [[nodiscard]] nvme::Status put(const nvme::KvKey& key, Value value, std::uint8_t options = 0) override;
-  // Equivalent to put() for each request in order, but coalesces adjacent records into one write.
-  void put_batch(std::span<PutRequest> puts) noexcept;
   // Like put() or remove(), but usually returns before the record is written. The requests for a key take
   // effect in call order. Call poll() or drain() afterwards.
   void start(WriteRequest request) noexcept;

@@ -152,17 +152,15 @@ class Card {
           "the value is the latest version");
   }
   void store_batch(FileStore& store, Input& input) {
-    std::vector<softcard::PutRequest> puts;
-    std::vector<std::pair<std::uint8_t, Version>> versions;
     for (unsigned left = 1 + input.number<std::uint8_t>() % 9U; left > 0; --left) {
       const auto name = static_cast<std::uint8_t>(input.number<std::uint8_t>() & 7U);
-      versions.emplace_back(name, Version{++last_, input.number<std::uint16_t>() % 3000U});
-      puts.push_back({key_of(name), value_of(versions.back().second)});
+      const Version version{++last_, input.number<std::uint16_t>() % 3000U};
+      const auto done = [this, name, version](nvme::Status status) {
+        if (status == nvme::kSuccess) newest_[name] = version;
+      };
+      store.start({.key = key_of(name), .value = value_of(version), .done = done});
     }
-    store.put_batch(puts);
-    for (std::size_t i = 0; i < puts.size(); ++i) {
-      if (puts[i].status == nvme::kSuccess) newest_[versions[i].first] = versions[i].second;
-    }
+    store.drain();
   }
   void check_all(FileStore& store) {
     for (std::uint8_t name = 0; name < 8; ++name)

@@ -1,4 +1,4 @@
-// FileStore::put_batch(): write coalescing, per-request status, I/O errors and torn writes.
+// Puts that share a write: coalescing, per-request status, I/O errors and torn writes.
 #include "softcard/fixtures.hpp"
 
 namespace akv::softcard::test {
@@ -16,7 +16,7 @@ class Batches : public FileModes {
     std::vector<PutRequest> puts;
     for (const PutSpec& each : all)
       puts.push_back({key_of(each.key), value_of(each.size, each.seed), each.options});
-    store.put_batch(puts);
+    put_together(store, puts);
     std::vector<nvme::Status> statuses;
     for (const PutRequest& put : puts)
       statuses.push_back(put.status);

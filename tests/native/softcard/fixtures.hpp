@@ -8,6 +8,7 @@
 #include <filesystem>
 #include <fstream>
 #include <random>
+#include <span>
 #include <stdexcept>
 #include <string>
 #include <string_view>
@@ -40,6 +41,22 @@ inline void expect_value(Store& store, const std::string& key, std::size_t size,
   const auto expected = value_of(size, seed);
   ASSERT_EQ(actual.size, size);
   ASSERT_TRUE(size == 0 || std::memcmp(actual.bytes.get(), expected.bytes.get(), size) == 0) << key;
+}
+
+struct PutRequest {
+  nvme::KvKey key;
+  Value value;
+  std::uint8_t options{0};
+  nvme::Status status{nvme::kInternalError};  // output
+};
+
+// Starts all puts before it waits for any, so that adjacent records share one write.
+inline void put_together(FileStore& store, std::span<PutRequest> puts) {
+  for (PutRequest& put : puts) {
+    const auto done = [&put](nvme::Status status) { put.status = status; };
+    store.start({.key = put.key, .value = put.value, .options = put.options, .done = done});
+  }
+  store.drain();
 }
 
 inline IoTracker& tracker_of(const FileStore& store) {

@@ -197,7 +197,7 @@ TEST_F(Ring, FailedWriteFailsOnlyItselfAndLaterOnes) {
     for (unsigned number = 0; number < puts.size(); ++number)
       EXPECT_EQ(puts[number].status, number < 2 ? nvme::kSuccess : nvme::kInternalError) << number;
     expect_values(store, 2);
-    store.put_batch(std::span(puts).subspan(2));
+    put_together(store, std::span(puts).subspan(2));
     expect_values(store, puts.size());
   }
   FileStore store(direct_spec());

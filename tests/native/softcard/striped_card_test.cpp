@@ -280,7 +280,7 @@ TEST_P(StripedCard, DriveThatReturnsWithOtherDataIsNotWritten) {
   write_at(drives[1], 0, foreign);
   std::array<PutRequest, 2> puts{
       {{key_of("a"), value_of(16 * kKiB, 1)}, {key_of("b"), value_of(16 * kKiB, 2)}}};
-  store.put_batch(puts);
+  put_together(store, puts);
   EXPECT_EQ(puts[0].status, nvme::kInternalError);
   EXPECT_TRUE(drive.self_test(1));
   drive.run_speed_test(FaultOp::file_write, Clock::now() + std::chrono::seconds(1));

@@ -68,7 +68,7 @@ TEST_P(FullVolume, KeepsAllValuesAndStoresAgain) {
       for (unsigned i = 0; i < 400; ++i) {
         std::array puts{PutRequest{key_of("a"), value_of(8000, 1)},
                         PutRequest{key_of("b"), value_of(8000, 2)}};
-        store->put_batch(puts);
+        put_together(*store, puts);
         ASSERT_EQ(puts[0].status, nvme::kCapacityExceeded);
         ASSERT_EQ(puts[1].status, nvme::kCapacityExceeded);
       }
