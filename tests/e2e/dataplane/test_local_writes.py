@@ -52,11 +52,11 @@ def register(client: Client, file: IO[bytes]) -> memoryview:
     return client.register(mmap.mmap(file.fileno(), VALUE_BYTES)).view
 
 
-def submit_value(client: Client, buffer: memoryview, **options: float) -> tuple[bytes, Request[list[Status]]]:
+def submit_value(client: Client, buffer: memoryview) -> tuple[bytes, Request[list[Status]]]:
     """Start a PUT of one of Alice's values from `buffer`."""
     [key] = random_keys(1)
     buffer[:] = ALICE.value(key, len(buffer))
-    return key, client.submit_put([key], [buffer], **options)
+    return key, client.submit_put([key], [buffer])
 
 
 def submit_to_stopped_card(
