@@ -60,4 +60,5 @@ def test_striped_card_serves_over_rdma(tmp_path: Path) -> None:
                 assert wait_until(lambda: gateway.status().cards[0].local_reads, "the drives") == "on"
                 blocks = store_blocks(client, 4, MIB // 2)
                 assert count_hits(client, blocks) == len(blocks)
-            assert gateway.status().cards[0].metrics["local_gets_total"] == len(blocks)
+            metrics = gateway.status().cards[0].metrics
+            assert metrics["local_puts_total"] == metrics["local_gets_total"] == len(blocks)

@@ -94,9 +94,9 @@ def require_no_blame(gateway: Dataplane, card: Card) -> None:
 
 
 @pytest.mark.gate
-def test_large_values_are_written_locally_and_exactly(rig: Rig) -> None:
+def test_large_values_are_written_locally_and_exactly(rig: Rig, backend: str) -> None:
     card = rig.card(rig.files(3), f"--max-value={MAX_VALUE}")
-    gateway = rig.gateway(card)
+    gateway = rig.gateway(card, storage_backend=backend)
     client = rig.client(gateway, ALICE)
     region = canary_buffer(client, 4 * MIB)
     # The last two lengths are stored in fragments.
