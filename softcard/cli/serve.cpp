@@ -352,6 +352,7 @@ void serve_card(const ServeOptions& options) {
   monitor.reset();
   storage.workers.reset();  // The writer may still be copying, and flush() must not run beside it.
   storage.store->flush();
+  target.copier().stop();     // The deadline must also cover a copy that a client's memory has stalled.
   signals.cancel_deadline();  // freeing a large card's memory is slow, but cannot hang
   log_event(Level::info, "stopped", {{"id", card.id}, {"serial", card.serial}});
 }

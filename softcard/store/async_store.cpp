@@ -15,6 +15,8 @@ namespace akv::softcard {
 namespace {
 
 constexpr std::uint64_t kMaxBatchBytes = std::uint64_t{4} << 20U;
+// Reads for copies that run on threads, as they do without io_uring, do not wake the writer.
+constexpr int kReclaimPollMs = 10;
 // Maximum number of completed reads that a reactor verifies before it services its connections again.
 constexpr int kMaxReadsPerEvent = 8;
 
@@ -138,7 +140,7 @@ bool FileWorkers::wait_for_writes() {
   const IoRing* const ring = store_.file().ring();
   std::array sources{pollfd{writes_ready_.get(), POLLIN, 0},
                      pollfd{ring != nullptr ? ring->fd() : -1, POLLIN, 0}};
-  ::poll(sources.data(), sources.size(), -1);
+  ::poll(sources.data(), sources.size(), store_.is_reclaiming() ? kReclaimPollMs : -1);
   if (sources[0].revents != 0) clear_eventfd(writes_ready_);
   const std::lock_guard lock(mutex_);
   return !stopping_;

@@ -61,7 +61,8 @@ bool CardFile::is_readable() const noexcept {
   return std::ranges::all_of(set_.drives, &Drive::is_readable);
 }
 
-bool CardFile::is_down() const {
+bool CardFile::is_down() {
+  if (std::ranges::any_of(set_.drives, &Drive::is_suspect)) await_ring();
   return std::ranges::any_of(set_.drives, &Drive::is_down);
 }
 

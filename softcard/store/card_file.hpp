@@ -105,7 +105,8 @@ class CardFile {
   // Returns true if Drive::is_readable() is true for every drive.
   [[nodiscard]] bool is_readable() const noexcept;
   // Returns true if any drive has failed completely. Performs no I/O unless a drive has had an error.
-  [[nodiscard]] bool is_down() const;
+  // Only the writer may call this.
+  [[nodiscard]] bool is_down();
   // Returns true if any drive is full. Performs no I/O.
   [[nodiscard]] bool is_full() const noexcept;
   // Returns bytes_per_drive_write() for the card's drives.

@@ -127,6 +127,8 @@ class Drive {
   [[nodiscard]] std::optional<std::string> self_test(std::uint64_t round);
   // Returns false if the label cannot be verified, or if none of the self-test's blocks can be read.
   [[nodiscard]] bool is_readable() noexcept;
+  // Returns true if is_down() would run a self-test.
+  [[nodiscard]] bool is_suspect() const noexcept { return suspect_; }
   // Returns true if an I/O has failed and the self-test now also fails on every test block.
   [[nodiscard]] bool is_down();
   // Reads or writes the test area continuously until `end`. Requires a card with several drives, because only

@@ -63,9 +63,10 @@ class FileStore final : public Store {
   // Sends the records that have been started since the last call as one write.
   void submit() noexcept;
   // Calls submit(), finishes the requests whose writes have completed, and continues to free a segment. Call
-  // this again when the ring of file() has a completion. Copies that do not use the ring continue with the
-  // next request.
+  // this again when the ring of file() has a completion, and periodically while is_reclaiming().
   void poll() noexcept;
+  // Returns true while a segment is being freed.
+  [[nodiscard]] bool is_reclaiming() const noexcept { return victim_.has_value(); }
   // Like poll(), but blocks until all requests, copies and stale marks have finished.
   void drain() noexcept;
 
@@ -124,7 +125,7 @@ class FileStore final : public Store {
   [[nodiscard]] bool ensure_key_space(const WriteRequest& request);
   [[nodiscard]] bool fits(std::uint32_t value_bytes) const noexcept;
   [[nodiscard]] bool ensure_space(std::uint32_t value_bytes);
-  [[nodiscard]] bool is_writable() const { return !file_.is_full() && !file_.is_down(); }
+  [[nodiscard]] bool is_writable() { return !file_.is_full() && !file_.is_down(); }
   [[nodiscard]] bool next_segment();
   [[nodiscard]] bool has_spares() const noexcept;
   [[nodiscard]] bool ensure_spares();

@@ -15,7 +15,6 @@ namespace {
 
 // Each part of a value is checksummed while that part is still in the core's cache.
 constexpr std::size_t kCopyStepBytes = std::size_t{256} << 10U;
-constexpr std::size_t kMaxCopyThreads = 64;
 
 bool copy_and_verify(const LocalSource& source, std::span<std::byte> to) noexcept {
   const int file = source.descriptors.front().get();
@@ -38,14 +37,17 @@ bool copy_and_verify(const LocalSource& source, std::span<std::byte> to) noexcep
 }  // namespace
 
 SourceCopier::SourceCopier(std::size_t max_sources) : max_sources_(max_sources) {
-  threads_.reserve(kMaxCopyThreads);
+  threads_.reserve(max_sources);
   threads_.emplace_back([this] { run(); });
 }
 
-SourceCopier::~SourceCopier() {
-  const std::lock_guard lock(mutex_);
-  stopping_ = true;
+void SourceCopier::stop() noexcept {
+  {
+    const std::lock_guard lock(mutex_);
+    stopping_ = true;
+  }
   posted_.notify_all();
+  threads_.clear();
 }
 
 bool SourceCopier::has_capacity() const {
@@ -71,13 +73,15 @@ void SourceCopier::copy(std::shared_ptr<LocalSource> source, std::span<std::byte
   });
 }
 
-// Starts a thread if all threads are busy, so that a task does not wait behind a stalled copy.
+// Starts a thread if all threads are busy, so that a task does not wait behind a stalled copy. A source has
+// at most one task at a time, so `max_sources_` threads suffice.
 void SourceCopier::post(std::function<void()> task) {
   const std::lock_guard lock(mutex_);
   tasks_.push_back(std::move(task));
   posted_.notify_one();
+  if (stopping_) return;
   const bool has_idle_thread = running_.size() + tasks_.size() <= threads_.size();
-  if (has_idle_thread || stopping_ || threads_.size() == kMaxCopyThreads) return;
+  if (has_idle_thread || threads_.size() >= max_sources_) return;
   try {
     threads_.emplace_back([this] { run(); });
   } catch (const std::system_error&) {

@@ -35,8 +35,8 @@ class SourceCopier {
 
   // `max_sources` limits the sources that are held at once. Throws std::system_error.
   explicit SourceCopier(std::size_t max_sources);
-  // Waits for the copies. Requires that no other object holds a source.
-  ~SourceCopier();
+  // Requires that no other object holds a source.
+  ~SourceCopier() { stop(); }
   SourceCopier(const SourceCopier&) = delete;
   SourceCopier& operator=(const SourceCopier&) = delete;
 
@@ -50,6 +50,8 @@ class SourceCopier {
   // `is_intact` is true if the copy is complete and has the checksum that the gateway computed.
   void copy(std::shared_ptr<LocalSource> source, std::span<std::byte> to,
             std::function<void(bool is_intact)> done);
+  // Waits for the copies, and ends the threads. Only the owner may call this.
+  void stop() noexcept;
 
  private:
   void post(std::function<void()> task);

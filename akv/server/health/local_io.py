@@ -122,7 +122,8 @@ def _check_writes(state: str, cards: Sequence[CardStatus]) -> Finding:
     if local >= written / 2:
         return ok(_WRITES, text)
     minimum = format_bytes(MIN_LOCAL_READ_BYTES)
-    return ok(_WRITES, f"{text}; the other values were below {minimum}, encrypted or not in shared memory")
+    causes = f"were below {minimum}, encrypted or not in shared memory, or exceeded a limit"
+    return ok(_WRITES, f"{text}; the other values {causes}")
 
 
 def _check_reads(state: str, cards: Sequence[CardStatus]) -> Finding:

@@ -268,8 +268,8 @@ NextStep BringUp::on_kv_namespace() {
   info_.capacity_bytes = found.capacity_bytes;
   info_.used_bytes = found.used_bytes;
   info_.max_value_bytes = found.max_value_bytes;
-  if (id.reads.signature == nvme::LocalOffer::kSignature && id.reads.local <= nvme::LocalReads::buffered)
-    info_.local_offer = id.reads;
+  if (id.offer.signature == nvme::LocalOffer::kSignature && id.offer.local <= nvme::LocalReads::buffered)
+    info_.local_offer = id.offer;
   return set_features();
 }
 

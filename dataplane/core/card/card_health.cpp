@@ -81,6 +81,12 @@ void CardHealth::on_overdue(CommandKind kind, TimePoint now) {
   publish();
 }
 
+void CardHealth::excuse_overdue(CommandKind kind) {
+  const std::lock_guard lock(mutex_);
+  detector_.on_timely(kind);
+  publish();
+}
+
 void CardHealth::on_lookup_progress(std::chrono::nanoseconds link_wait, TimePoint now) noexcept {
   if (now - progress_at_.load(std::memory_order_relaxed) >= kProgressResolution) progress_at_ = now;
   if (link_wait >= slow_threshold_ / 2) congested_at_ = now;

@@ -34,6 +34,8 @@ class CardHealth {
   // Counts a strike. Returns true if the strikes have reached io_timeout_strikes.
   [[nodiscard]] bool on_timeout(CommandKind kind);
   void on_overdue(CommandKind kind, TimePoint now);
+  // Forgets the overdue commands of a kind, because a client and not the card has delayed them.
+  void excuse_overdue(CommandKind kind);
   // Marks the card as making progress on lookups. Call with a zero `link_wait` when a lookup is answered in
   // time. While lookups are queued behind other traffic on a working link, call with the time that they have
   // waited. A wait of at least half of slow_threshold also marks the link as congested.

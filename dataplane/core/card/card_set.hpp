@@ -228,7 +228,7 @@ struct NvmeCardConfig {
   // DH-HMAC-CHAP secrets in DHHC-1 format; empty for none. See transport::Authentication.
   SharedSecret dhchap_secret;
   std::string dhchap_ctrl_secret;
-  int fence{-1};  // write end of the fence pipe (see DriveReader); -1 disables local reads
+  int fence{-1};  // write end of the fence pipe (see DriveReader); -1 disables local reads and writes
 };
 
 // Creates an NVMe-oF backend. `workers[i]` is worker i's reactor, for 1 to 64 workers. Throws

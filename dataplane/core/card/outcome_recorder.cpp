@@ -54,6 +54,7 @@ void OutcomeRecorder::record_health(const Tracker& tracker, const transport::Res
                                     const IoResult& result) noexcept {
   const TimePoint now = reactor_.now();
   const IoOp op = tracker.request->op;
+  if (result.status == IoStatus::source_lost) return card_.health.excuse_overdue(kind_of(op));
   if (result.status != IoStatus::error) {
     if (tracker.deadline - now < card_.config->io_timeout / 2)
       card_.recent_fault.record(CardFault::slow, now);

@@ -211,7 +211,7 @@ struct IdentifyKvNamespace {
   std::uint8_t reserved328[3512]{};
   EvictionReport eviction{};
   WearReport wear{};
-  LocalOffer reads{};
+  LocalOffer offer{};
   std::uint8_t vendor_specific3984[112]{};
 
   [[nodiscard]] constexpr KvFormat format() const noexcept { return formats[kvfc & 0xFU]; }

@@ -163,6 +163,17 @@ TEST_F(CardProgress, AnsweringOnlySomeLookupsIsNone) {
   EXPECT_FALSE(health.slowness(now + 5ms).progressing);
 }
 
+TEST(CardSlowness, ExcusedStoresDoNotAddUp) {
+  CardHealth health("CARD0", {});
+  TimePoint now{1h};
+  for (int stall = 0; stall < 3; ++stall) {
+    for (std::uint32_t sample = 1; sample < SlownessDetector::kSamples; ++sample)
+      health.on_overdue(CommandKind::write, now += SlownessDetector::kSampleInterval);
+    EXPECT_FALSE(health.is_slow());
+    health.excuse_overdue(CommandKind::write);
+  }
+}
+
 TEST(CardSaturation, NeedsLastingQueuesAndClearsWithoutTraffic) {
   SaturationDetector detector;
   TimePoint now{1h};

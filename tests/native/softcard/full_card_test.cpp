@@ -99,6 +99,12 @@ TEST_P(FullCard, StoresFillTheSegmentDuringACopyAndLeaveSpaceForIt) {
     expect_seed(hot, hot);
 }
 
+TEST_P(FullCard, CopiesFinishWithoutFurtherRequests) {
+  ASSERT_NO_FATAL_FAILURE(fill_until_a_copy_hangs());
+  faults_.clear();
+  EXPECT_TRUE(run_until([this] { return store_->stats().moves == kValuesPerSegment / kHotInterval; }));
+}
+
 TEST_P(FullCard, CopyDoesNotUndoAnOverwriteOrADelete) {
   ASSERT_NO_FATAL_FAILURE(fill_until_a_copy_hangs());
   ASSERT_EQ(put(0, kNewSeed), nvme::kSuccess);

@@ -61,7 +61,7 @@ class HostQueue {
     send(nvme::CapsuleCmd{.sqe = sqe});
     const auto data = receive();
     EXPECT_EQ(complete().status(), nvme::kSuccess);
-    return nvme::read_wire<nvme::IdentifyKvNamespace>(std::span(data).last(nvme::kIdentifyBytes)).reads;
+    return nvme::read_wire<nvme::IdentifyKvNamespace>(std::span(data).last(nvme::kIdentifyBytes)).offer;
   }
   // The key is also the command ID.
   void submit(nvme::KvOpcode opcode, std::uint8_t key) {
