@@ -208,6 +208,7 @@ NextStep BringUp::on_controller() {
   if (is_card() && nvme::trimmed(id.sn) != identity_.serial) {
     return fail(CardFault::wrong_serial, "unexpected serial number \"" + subsystem_.serial + "\"");
   }
+  if (adopted_) info_.cntlid = id.cntlid;
   info_.max_transfer_bytes = max_transfer_bytes(id, capabilities_);
   info_.in_capsule_bytes = id.icdoff == 0 ? nvme::in_capsule_bytes(id) : 0;
   info_.max_sgl_descriptors = id.msdbd;

@@ -99,7 +99,8 @@ void LocalQueuePair::watch(int fd) {
 void LocalQueuePair::request_drives(const nvme::LocalOffer& offer, std::uint16_t cntlid, std::uint16_t qid,
                                     std::function<void(LocalReads)> report) {
   offer_ = offer;
-  request_ = {.host_proof = offer.host_proof, .cntlid = cntlid, .qid = qid};
+  request_ = {
+      .host_proof = offer.host_proof, .cntlid = cntlid, .qid = transport_->driver_qid().value_or(qid)};
   report_ = std::move(report);
   send_request();
 }

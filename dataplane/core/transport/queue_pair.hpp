@@ -136,6 +136,8 @@ class QueuePair {
   // on_open().
   [[nodiscard]] virtual DmaDomain* dma_domain() const noexcept { return nullptr; }
   [[nodiscard]] virtual LinkStats link_stats() const noexcept { return {}; }
+  // Returns the queue's ID if the driver has chosen it, or else nullopt. Valid after on_open().
+  [[nodiscard]] virtual std::optional<std::uint16_t> driver_qid() const noexcept { return std::nullopt; }
   // Returns the CID of the outstanding command with this tag, for Abort. Returns nullopt if there is no such
   // command, or if the driver does not expose CIDs. Takes linear time.
   [[nodiscard]] virtual std::optional<std::uint16_t> command_id(std::uint32_t tag) const noexcept = 0;

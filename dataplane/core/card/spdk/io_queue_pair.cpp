@@ -130,6 +130,9 @@ class IoQueuePair final : public transport::QueuePair {
     return std::min<std::size_t>(spdk_nvme_ctrlr_get_max_sges(ctrlr_.get()), transport::kMaxVectors);
   }
   [[nodiscard]] DmaDomain* dma_domain() const noexcept override { return rdma_ ? &rdma_domain() : nullptr; }
+  [[nodiscard]] std::optional<std::uint16_t> driver_qid() const noexcept override {
+    return spdk_nvme_qpair_get_id(qpair_);
+  }
   [[nodiscard]] std::optional<std::uint16_t> command_id(std::uint32_t /*tag*/) const noexcept override {
     return std::nullopt;
   }
