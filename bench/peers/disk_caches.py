@@ -168,7 +168,7 @@ class LmCacheRawBlock(LmCacheFiles):
 
 
 class MooncakeSsd(DiskCache):
-    """A master, and a storage node inside the client's process, so that no value crosses a socket."""
+    """A master, and a storage node inside the client's process, so that a store is one memory copy."""
 
     _buckets = 0
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import mmap
 import tempfile
 import time
 from collections.abc import Mapping
@@ -27,6 +28,7 @@ _SIZES = (1 << 20, 10 << 20)
 _PROMPT_BYTES = 320 << 20
 _QUICK_PROMPT_BYTES = 32 << 20
 _READS_PER_PROMPT = 3
+_TOUCHED_PROMPTS = 4
 _SETTLE_SECONDS = 3 * BACKGROUND_SECONDS
 _KTHREADD_PID = 2
 
@@ -94,6 +96,7 @@ class _Comparison:
     def measure_store(self, title: str, keys: list[str]) -> None:
         cache = self._caches[title]
         cache.sync()
+        _touch_free_memory(_TOUCHED_PROMPTS * self._shape.prompt_bytes)
         meter = _CpuMeter(cache)
         call_seconds, _ = cache.system.call("transfer", "PUT", keys)
         seconds = call_seconds + cache.wait_until_written() + cache.sync()
@@ -155,6 +158,15 @@ class _CpuMeter:
             with suppress(OSError):  # An idle kernel thread can exit.
                 used[pid] = cpu_seconds(pid)
         return used
+
+
+def _touch_free_memory(size: int) -> None:
+    """Write to free memory and release it, so that a write to the page cache can reuse it.
+
+    A hypervisor may take free memory from a virtual machine. The first write to such memory is slow, which
+    would penalize only the caches that write through the page cache.
+    """
+    mmap.mmap(-1, size, mmap.MAP_PRIVATE | mmap.MAP_POPULATE).close()
 
 
 def _kernel_threads() -> list[int]:
