@@ -15,7 +15,7 @@ from controlplane.base.nvme import MAX_CARD_LIMIT, QUEUE_MEMORY_BYTES
 
 _ROOT = Path("/")
 
-# CPU time to transfer one GB over TCP, as measured in docs/performance.md.
+# A gateway's CPU time to transfer one GB over TCP, from `make bench WHAT=restore` on a 2 GHz Xeon.
 CPU_SECONDS_PER_GB = 0.45
 WORKER_RATE = 1e9 / CPU_SECONDS_PER_GB
 # Measured CPU time per GB of local reads, in which the gateway reads directly from its own host's drives.

@@ -17,7 +17,7 @@ from controlplane.base.throughput import DRIVE_RATE
 VALUE_OVERHEAD_BYTES = 64 + 128
 # A capacity is sufficient if it gets this share of an unlimited cache's hits.
 SUFFICIENT_SHARE = 0.99
-# Conservative figures for a full software card under chat or agent traffic, from docs/design/eviction.md.
+# Conservative figures for a full software card under agent traffic, from docs/design/eviction.md.
 _WRITE_AMPLIFICATION = 1.1
 _LIVE_SHARE = 0.85
 _DAY_S = 86_400
