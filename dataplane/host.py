@@ -26,14 +26,15 @@ _CONNECT_SECONDS = 1.0
 # - nine for each of 1,024 sessions: the socket, the arena, a pidfd, both ends of the release socket (see
 #   core/arena/lease.hpp), and four descriptors passed by the client;
 # - 1,024 sockets that are being closed;
-# - two for each of 4,096 mappings: its file, and a release socket that outlives its session;
+# - the files of 4,096 mappings;
 # - one for each pair of a card and a worker, with 64 of each;
 # - a reserve for admin queues, logs and the control socket.
-REQUIRED_DESCRIPTORS = 23_552
+REQUIRED_DESCRIPTORS = 19_456
 # Each additional path to a card needs one more descriptor per worker. Local reads add two per worker and
 # path, and one per drive while a worker connects. REQUIRED_DESCRIPTORS covers these for 32 workers and eight
-# local cards with eight drives and two paths each. _WANTED_DESCRIPTORS also covers the largest gateways, and
-# one descriptor for each local write in flight.
+# local cards with eight drives and two paths each. _WANTED_DESCRIPTORS also covers the largest gateways, one
+# descriptor for each local write in flight, and the release sockets that a hung drive or card keeps open
+# after their sessions.
 _WANTED_DESCRIPTORS = 65_536
 
 
