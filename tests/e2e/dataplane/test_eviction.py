@@ -12,6 +12,7 @@ from akv_client import Client, Status
 
 from akv.cli.local import LocalCard, LocalCluster
 from akv.cli.replay.replayer import Replayer, block_value
+from tests.support.procs import wait_until
 
 KIB, MIB = 1 << 10, 1 << 20
 BLOCK = 64 * KIB
@@ -198,6 +199,25 @@ def test_namespace_under_its_fair_share_keeps_its_data(
         newest = fill(neighbour, 2 * card.capacity)[-2:]
         assert usable(client, [keys]) == kept
         assert usable(neighbour, newest) == 32
+
+
+@pytest.mark.parametrize("options", [(), FRAGMENTED], ids=["whole", "fragmented"])
+def test_block_that_is_deleted_after_its_eviction_does_not_return(
+    cluster: LocalCluster, client: Client, options: Sequence[str]
+) -> None:
+    capacity = 16 * MIB
+    with new_cards(cluster, "file", capacity, options) as (card,):
+        keys = chain(3 * capacity // 2 // BLOCK)
+        for count, key in enumerate(keys, 1):
+            put(client, [key])
+            client.exists(keys[:count:4])  # These blocks keep the segments of the evicted ones in the log.
+        evicted = [key for key, exists in zip(keys, client.exists(keys), strict=True) if not exists]
+        assert all(client.delete(evicted[::2]))
+        card.stop()
+        card.start()
+        cluster.wait_active()
+        wait_until(lambda: any(client.exists(evicted[1::2])), "the evicted blocks that were not deleted")
+        assert not any(client.exists(evicted[::2]))
 
 
 def test_copied_prefix_outlives_the_chats_behind_it(cluster: LocalCluster, client: Client) -> None:

@@ -14,8 +14,11 @@ void prepare_delete(Command& command) {
 Outcome complete_delete(Command& command, Outcome result, std::uint32_t value_size) {
   BatchEntry& entry = command.entry();
   if (command.op == card::IoOp::retrieve) {
-    if (result == Outcome::not_found) return Outcome::ok;
-    if (result != Outcome::ok && result != Outcome::card_error) return result;
+    // An absent value is deleted too. A software card may have evicted the value and still have its record,
+    // which would return at the card's next start.
+    const bool is_answered =
+        result == Outcome::ok || result == Outcome::not_found || result == Outcome::card_error;
+    if (!is_answered) return result;
     // Without a readable envelope, the keys of the other fragments are unknown. Only fragment 0 is then
     // deleted, and the card eventually evicts the others.
     kv::Envelope envelope;
