@@ -20,6 +20,7 @@ from controlplane.base.units import format_bytes
 _MAX_LISTED = 8
 _LABEL_COLUMNS = 12
 _TOTAL_COLUMNS = 26
+_LOCAL_IO_LABELS = {"local-reads": "Local reads", "local-writes": "Local writes"}
 
 
 def status_text(status: Document) -> str:
@@ -29,6 +30,7 @@ def status_text(status: Document) -> str:
         _summary(status, own_cards or status["cards"]),
         _traffic(status["traffic"]) if status["traffic"] else (),
         _cards(own_cards),
+        _local_io(status["checks"]),
         _peers(status["peers"], status["cards"]),
         _attention(status),
     ]
@@ -101,6 +103,13 @@ def _cards(cards: list[Document]) -> Iterator[str]:
             yield f"  {state.replace('-', ' ')}: {', '.join(paths)}"
     if len(cards) > _MAX_LISTED:
         yield f"{len(cards) - _MAX_LISTED} more cards are listed with --json."
+
+
+def _local_io(checks: list[Document]) -> Iterator[str]:
+    """Show the checks that passed. `_attention` shows the others with their fixes."""
+    for check in checks:
+        if check["name"] in _LOCAL_IO_LABELS and check["result"] == "ok":
+            yield f"{_LOCAL_IO_LABELS[check['name']]}: {check['text']}"
 
 
 def _peers(peers: list[Document], cards: list[Document]) -> Iterator[str]:
