@@ -30,7 +30,7 @@ def status_text(status: Document) -> str:
         _summary(status, own_cards or status["cards"]),
         _traffic(status["traffic"]) if status["traffic"] else (),
         _cards(own_cards),
-        _local_io(status["checks"]),
+        _local_io(status["checks"]) if any(card["serving"] for card in own_cards) else (),
         _peers(status["peers"], status["cards"]),
         _attention(status),
     ]
