@@ -57,11 +57,13 @@ class SglangReplica(ServerReplica[SglangServer]):
         connection = http.client.HTTPConnection(HOST, self.server.port, timeout=_TIMEOUT)
         connection.request("POST", "/generate", json.dumps(body), {"Content-Type": "application/json"})
         lines = (line for line in connection.getresponse() if line.startswith(b"data: {"))
-        first = next(lines)
+        # The first token comes from prefill, and only the second one shows that the request is decoding.
+        prefilled = next(lines)
+        latest = next(lines, prefilled)
 
         def finish() -> list[int]:
             with closing(connection):
-                *_, last = first, *lines
+                *_, last = latest, *lines
             tokens: list[int] = json.loads(last.removeprefix(b"data: "))["output_ids"]
             assert len(tokens) == LONG_REPLY_TOKENS
             return tokens
