@@ -1,6 +1,7 @@
 #include "softcard/store/stale_marker.hpp"
 
 #include <algorithm>
+#include <map>
 #include <new>
 #include <set>
 #include <utility>
@@ -66,7 +67,7 @@ void StaleMarker::run() noexcept {
   while (true) {
     changed_.wait(lock, [this] { return stopping_ || !queue_.empty(); });
     if (queue_.empty()) return;
-    auto marks = std::exchange(queue_, {});
+    const auto marks = std::exchange(queue_, {});
     lock.unlock();
     write(marks);
     lock.lock();
@@ -75,7 +76,7 @@ void StaleMarker::run() noexcept {
   }
 }
 
-void StaleMarker::write(std::span<Mark> marks) noexcept {
+void StaleMarker::write(std::span<const Mark> marks) noexcept {
   try {
     mark_headers(marks);
     mark_tables(marks);
@@ -92,15 +93,15 @@ void StaleMarker::mark_headers(std::span<const Mark> marks) {
 }
 
 // Only one thread may change a table, because its entries share blocks.
-void StaleMarker::mark_tables(std::span<Mark> marks) {
-  const auto sequence_of = [](const Mark& mark) { return mark.segment.sequence; };
-  const auto unsealed =
-      std::ranges::partition(marks, [](const Mark& mark) { return mark.segment.table_entries.has_value(); });
-  auto remaining = marks.first(marks.size() - unsealed.size());
-  std::ranges::sort(remaining, {}, sequence_of);
-  std::vector<std::span<const Mark>> tables;
-  for (; !remaining.empty(); remaining = remaining.subspan(tables.back().size()))
-    tables.emplace_back(std::ranges::equal_range(remaining, sequence_of(remaining.front()), {}, sequence_of));
+void StaleMarker::mark_tables(std::span<const Mark> marks) {
+  std::vector<std::vector<Mark>> tables;
+  std::map<std::uint64_t, std::size_t> positions;  // in `tables`, by the segment's sequence number
+  for (const Mark& mark : marks) {
+    if (!mark.segment.table_entries) continue;
+    const auto [position, is_new] = positions.try_emplace(mark.segment.sequence, tables.size());
+    if (is_new) tables.emplace_back();
+    tables[position->second].push_back(mark);
+  }
   parallel_for(tables.size(), layout_.drives, [&](std::size_t index) {
     if (!mark_table(tables[index])) on_failed(tables[index].front());
   });

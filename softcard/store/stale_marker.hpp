@@ -41,9 +41,9 @@ class StaleMarker {
   };
 
   void run() noexcept;
-  void write(std::span<Mark> marks) noexcept;
+  void write(std::span<const Mark> marks) noexcept;
   void mark_headers(std::span<const Mark> marks);
-  void mark_tables(std::span<Mark> marks);
+  void mark_tables(std::span<const Mark> marks);
   [[nodiscard]] bool mark_header(const Mark& mark) const;
   [[nodiscard]] bool mark_table(std::span<const Mark> marks) const;
   void on_failed(const Mark& mark) noexcept;
