@@ -54,11 +54,9 @@ bool LocalHost::receive() {
   const std::size_t max_descriptors = copier_.has_capacity() ? nvme::ValueSource::kDescriptors : 0;
   auto message = receive_message(socket_->get(), buffer, max_descriptors);
   if (!message && errno == EAGAIN) return false;
-  if (!message) {
-    close();
-  } else if (message->lost_descriptors || !message->descriptors.empty()) {
+  if (message && (message->lost_descriptors || !message->descriptors.empty())) {
     add_source(buffer, std::move(*message));
-  } else if (message->bytes == 0 || message->bytes > buffer.size()) {
+  } else if (!message || message->bytes == 0 || message->bytes > buffer.size()) {
     close();
   } else {
     take_back(std::span(parts).first(message->bytes / sizeof parts[0]));
