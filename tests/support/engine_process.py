@@ -40,7 +40,8 @@ class EngineProcess(Process):
         command = engine_command(
             module, *arguments, self.port, AKV_GATEWAY_SOCKET=testbed.cluster.gateway.socket
         )
-        super().__init__(name, command, testbed.directory / f"{name}.log")
+        # Two servers of one model may run at once, and neither must be judged by the other's log.
+        super().__init__(name, command, testbed.directory / f"{name}-{self.port}.log")
 
     def stop(self) -> int | None:
         """Kill the process, because the engines take seconds to shut down."""

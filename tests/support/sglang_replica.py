@@ -43,7 +43,6 @@ class SglangReplica(ServerReplica[SglangServer]):
         ranks: int = 1,
     ) -> None:
         super().__init__(versions, directory, make_server)
-        self.server.log_file = directory / "log"
         self._testbed = testbed
         self._ranks = ranks
         self._adapters: set[str] = set()

@@ -78,7 +78,7 @@ class SglangServer(EngineProcess):
         super().start()
 
     def read_log(self) -> str:
-        """Return the log since the last start. Earlier servers with the same model used the same file."""
+        """Return the log since the last start."""
         return self._started.read()
 
     def wait_ready(self) -> Self:

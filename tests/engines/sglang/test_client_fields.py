@@ -73,9 +73,7 @@ def test_forged_tag_misses_where_the_lookup_precedes_the_tagging(
     testbed: EngineTestbed, fork_server: ForkServer, models: Path
 ) -> None:
     flags = [*CACHE_FLAGS, "--pp-size=2", "--hicache-host-memory-mode=buffer_only"]
-    server = SglangServer(testbed, fork_server, models / "llama", *flags)
-    server.log_file = testbed.directory / "pipeline.log"
-    with server:
+    with SglangServer(testbed, fork_server, models / "llama", *flags) as server:
         prompt = wait_until_caching(testbed, server.wait_ready())
         assert not prompt.is_restored(extra_key="|akv:")
         assert not prompt.is_restored(extra_key=f"|akv:|akv:{fingerprint(['', '']).hex()}")

@@ -34,7 +34,6 @@ def test_each_node_restores_from_its_own_cache(
         servers = []
         for rank, node in enumerate([testbed, EngineTestbed(other_cluster, tmp_path)]):
             server = SglangServer(node, fork_server, models / model, *flags, f"--node-rank={rank}")
-            server.log_file = tmp_path / f"node-{rank}.log"
             servers.append(stack.enter_context(server))
         leader = servers[0].wait_ready()
         for server in servers:

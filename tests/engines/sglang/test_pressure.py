@@ -52,9 +52,7 @@ def testbed(tmp_path: Path) -> Iterator[EngineTestbed]:
 
 @pytest.fixture
 def reference(testbed: EngineTestbed, fork_server: ForkServer, models: Path) -> Iterator[SglangServer]:
-    server = SglangServer(testbed, fork_server, models / "llama", "--disable-radix-cache")
-    server.log_file = testbed.directory / "reference.log"
-    with server:
+    with SglangServer(testbed, fork_server, models / "llama", "--disable-radix-cache") as server:
         yield server
 
 

@@ -28,9 +28,7 @@ def server(
 ) -> Iterator[SglangServer]:
     """The device holds 4 documents, and the host pool holds 8."""
     flags = [*CACHE_FLAGS, MODES[request.param], f"--max-running-requests={RUNNING_REQUESTS}"]
-    process = SglangServer(testbed, fork_server, models / "llama", *flags)
-    process.log_file = testbed.directory / f"{request.param}.log"
-    with process:
+    with SglangServer(testbed, fork_server, models / "llama", *flags) as process:
         wait_until_caching(testbed, process.wait_ready())
         yield process
         process.drop_local_cache()  # The flush fails if a transfer still holds a page.

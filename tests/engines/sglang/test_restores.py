@@ -117,9 +117,7 @@ def running(
     """Start a server. The `options` are added to the backend's."""
     *manual, config = sglang_flags(testbed.cluster.gateway.socket)
     config = json.dumps(json.loads(config) | options)
-    server = Server(testbed, fork_server, model, *manual, config, *FLAGS, *flags)
-    server.log_file = testbed.directory / f"sglang-{server.port}.log"
-    with server:
+    with Server(testbed, fork_server, model, *manual, config, *FLAGS, *flags) as server:
         rig = Rig(testbed, server.wait_ready(), ranks)
         rig.cluster.set_rate(UNLIMITED)
         server.wait_for_keys(ranks)
