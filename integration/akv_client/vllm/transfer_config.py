@@ -44,7 +44,7 @@ def add_connector(
     """
     given = json_value(flags, _TRANSFER_CONFIG)
     size = find_flag(flags, _OFFLOADING_SIZE)
-    connectors = _flatten(given)
+    connectors = flatten_connectors(given)
     has_akv = any(map(_is_akv, connectors))
     if size and size.value == "None":
         size = None
@@ -78,7 +78,7 @@ def _is_multi(config: _Config) -> bool:
     return config.get("kv_connector") == "MultiConnector" and not config.get(_MODULE_PATH)
 
 
-def _flatten(config: object) -> list[_Config]:
+def flatten_connectors(config: object) -> list[_Config]:
     """List the connectors in a configuration, expanding every `MultiConnector` recursively.
 
     vLLM checks for some connectors by name, and those checks do not look inside a nested `MultiConnector`.
@@ -92,7 +92,7 @@ def _flatten(config: object) -> list[_Config]:
     children = config.get(_EXTRA, {}).get("connectors")
     if not isinstance(children, list):
         raise ValueError(f"{_TRANSFER_CONFIG} has a MultiConnector without connectors")  # noqa: TRY004
-    return [connector for child in children for connector in _flatten(child)]
+    return [connector for child in children for connector in flatten_connectors(child)]
 
 
 def refuse_cpu_tier(connectors: Sequence[_Config], version: str) -> None:

@@ -27,6 +27,13 @@ def test_sleep_keeps_the_hits_of_all_replicas(testbed: VllmTestbed, engine: Vllm
     assert testbed.counter("namespace_clears") == clears
 
 
+def test_api_client_cannot_clear_the_namespace(testbed: VllmTestbed, engine: VllmServer) -> None:
+    prompt, clears = testbed.stored_prompt(engine), testbed.counter("namespace_clears")
+    engine.post("/reset_prefix_cache?reset_external=true")
+    assert testbed.verify(engine, prompt).cached_tokens == 10 * BLOCK
+    assert testbed.counter("namespace_clears") == clears
+
+
 def test_copies_of_a_model_share_blocks_through_different_gateways(
     testbed: VllmTestbed, engine: VllmServer
 ) -> None:
@@ -91,6 +98,12 @@ def test_images_count_by_content(testbed: VllmTestbed, image_reader: VllmServer)
     assert restored.cached_tokens == CHUNK
     assert_same_output(restored, original)
     assert describe_image(image_reader, other_image, uuid="photo").cached_tokens == 0
+
+
+def test_embeddings_are_refused_as_without_akv(image_reader: VllmServer) -> None:
+    message = {"role": "user", "content": [{"type": "image_embeds", "image_embeds": "AAAA"}]}
+    with pytest.raises(LocalClusterError, match="--enable-mm-embeds"):
+        image_reader.wait_ready().post("/v1/chat/completions", {"messages": [message]})
 
 
 def test_cpu_tier_puts_no_block_of_a_reused_uuid_on_the_cards(
