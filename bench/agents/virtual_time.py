@@ -18,7 +18,7 @@ from unittest.mock import patch
 
 from akv_client.connector_options import ConnectorOptions
 from akv_client.transfer import block_store, tasks
-from akv_client.vllm import model_identity
+from akv_client.vllm import worker
 from akv_client.vllm.weights import model, update_calls
 from typing_extensions import override
 from vllm.distributed import parallel_state
@@ -44,8 +44,8 @@ def install(clock: Clock, connect: Callable[[], SimulatedClient]) -> None:
     _install_clock(clock)
     patch.object(ConnectorOptions, "connect", lambda *_: connect()).start()
     patch.object(block_store, "TaskLoop", lambda client: _TaskLoop(clock, client)).start()
-    # Skip the search of the installed packages, which takes a second and cannot find the emulated model.
-    patch.object(model_identity, "packages_distributions", dict).start()
+    # All engines of a simulation run the same code, so they need not hash it.
+    patch.object(worker, "describe_code", lambda _config: {}).start()
     # The simulated cards store no values, so they cannot store the record of a model checkpoint. All engines
     # use the same checkpoint, so a constant identifies it.
     patch.object(model, "identify_checkpoint", lambda *_: bytes(32)).start()

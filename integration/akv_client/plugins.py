@@ -10,6 +10,7 @@ import importlib
 from contextlib import suppress
 
 from akv_client.compat.releases import is_accepted
+from akv_client.identity import code  # noqa: F401 - records the time from which an edit may be missed
 
 
 def _observe(engine: str, plugin_module: str) -> None:

@@ -36,13 +36,14 @@ _COMMON_INPUTS = {
     "files": "the model's and tokenizer's other files",
     "model_id": "the connector's model_id option",
     "namespace": "the connector's namespace option",
+    "packages": "the code of plugins, remote code or transformers",
     "processor": "multimodal settings",
     "quantization": "--quantization",
     "weights": "the weight files, --load-format, or an update that only one of them received",
 }
 _VLLM_INPUTS = _COMMON_INPUTS | {
     "attention_backend": "--attention-backend",
-    "code": "remote code, --model-impl or the version of transformers",
+    "code": "the source of remote code, --model-impl or --worker-cls",
     "config": "config.json or --hf-overrides",
     "draft": "--speculative-config",
     "environment": "VLLM_* variables that change precision",
@@ -50,16 +51,17 @@ _VLLM_INPUTS = _COMMON_INPUTS | {
     "hashes": "the lookahead of --speculative-config",
     "layout": "--block-size or the KV cache's layout",
     "sharding": "parallel sizes, bytes per block, or the connector's chunk_tokens option",
-    "vllm": "the version of vLLM",
+    "vllm": "the version of vLLM, or a patch of its files",
 }
 _SGLANG_INPUTS = _COMMON_INPUTS | {
-    "code": "--attention-backend, --model-impl, remote code, or the versions of SGLang and transformers",
+    "code": "--attention-backend, --model-impl, or the source of remote code",
     "config": "config.json, --json-model-override-args or --lora-target-modules",
     "draft": "the --speculative-* flags",
     "environment": "SGLANG_* variables that change precision",
     "hooks": "--forward-hooks",
     "layout": "--page-size, --hicache-mem-layout or parallel sizes",
     "settings": "flags that change the model's kernels or precision",
+    "sglang": "the version of SGLang or of its kernels, or a patch of their files",
 }
 
 

@@ -6,14 +6,10 @@ An interface is written as "module:name" or "module:Class.attribute".
 from __future__ import annotations
 
 import dis
-import functools
-import hashlib
 import importlib
 import inspect
-import re
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from pathlib import Path
 from types import ModuleType
 
 from akv_client.compat.hooks import Patch
@@ -87,24 +83,3 @@ def importing_from(engine: str) -> Iterator[None]:
         if str(error.name).partition(".")[0] != engine.lower():
             raise
         raise MissingInterfaceError(engine, f"an import ({error})") from error
-
-
-@functools.cache
-def describe_build(package: ModuleType) -> str:
-    """Identify an engine's code, for the fingerprint.
-
-    Different builds can report the same version, such as "dev". A version that is not a plain release number
-    is therefore extended with a hash of the package. Native libraries take gigabytes, and contribute only
-    their sizes.
-    """
-    version: str = package.__version__
-    if re.fullmatch(r"\d+\.\d+\.\d+", version) and version != "0.0.0":
-        return version
-    root = Path(package.__path__[0])
-    digest = hashlib.sha256()
-    for file in sorted(root.rglob("*")):
-        if file.suffix in (".py", ".so") and file.is_file():
-            digest.update(f"{file.relative_to(root)} {file.stat().st_size}\n".encode())
-            if file.suffix == ".py":
-                digest.update(file.read_bytes())
-    return f"{version} {digest.hexdigest()}"

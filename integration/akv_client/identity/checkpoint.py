@@ -41,7 +41,7 @@ _SMALL_CHECKPOINT_BYTES = 64 << 20
 
 
 def identify_checkpoint(
-    checksum: bytes, snapshots: Sequence[FileSnapshot], connect: Callable[[int], Client]
+    checksum: bytes, snapshots: Sequence[FileSnapshot], connect: Callable[[int], Client], code: bytes
 ) -> bytes:
     """Block until the weights are identified. Every rank of PyTorch's default group must call this once.
 
@@ -49,6 +49,8 @@ def identify_checkpoint(
         checksum: Checksum of all weights that this rank has loaded, or random bytes if some are unreadable.
         snapshots: The files from which all those weights were loaded. Empty if the files are unknown.
         connect: The engine's `ConnectorOptions.connect`.
+        code: Digest of this rank's code. A rank's KV also depends on what the other ranks compute, so if the
+            ranks' code differs, the result covers the code of each rank.
 
     Returns:
         A 32-byte digest of the weights, which is the same on all ranks.
@@ -62,6 +64,7 @@ def identify_checkpoint(
     distinct = list({tuple(snapshot.paths): snapshot for snapshot in snapshots}.values())
     own = {
         "content": fingerprint([checksum, [snapshot.sample for snapshot in distinct]]).hex(),
+        "code": code.hex(),
         "files": fingerprint([socket.gethostname(), [snapshot.paths for snapshot in distinct]]).hex(),
         "version": is_unchanged and fingerprint([snapshot.version for snapshot in distinct]).hex(),
     }
@@ -80,7 +83,9 @@ def identify_checkpoint(
         run_in_background(partial(record.keep, digest, sum(snapshot.size for snapshot in distinct)))
     _, digests = _gather("digest", digest.hex())
     first, *others = set(filter(None, digests))
-    return fingerprint(digests) if others else bytes.fromhex(first)
+    weights = fingerprint(digests) if others else bytes.fromhex(first)
+    codes = [load["code"] for load in loads]
+    return fingerprint([weights, codes]) if len(set(codes)) > 1 else weights
 
 
 def _gather(name: str, value: object) -> tuple[int, list[Any]]:

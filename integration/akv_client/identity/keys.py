@@ -11,6 +11,11 @@ import hashlib
 import json
 from collections.abc import Mapping
 
+# Each connector's keys include its version, which must rise with any change to how the keys are derived.
+# Raising a version makes all blocks of that connector misses. tests/formats has a recording of each version.
+VLLM_KEY_VERSION = 3
+SGLANG_KEY_VERSION = 2
+
 
 def _encode(value: object) -> object:
     if isinstance(value, (set, frozenset)):

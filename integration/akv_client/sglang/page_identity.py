@@ -5,10 +5,8 @@ from __future__ import annotations
 import inspect
 import json
 import os
-from importlib.metadata import version
 from typing import Any
 
-import sglang
 from sglang.srt import runtime_context
 from sglang.srt.distributed.utils import get_pp_layer_partition
 from sglang.srt.environ import envs
@@ -17,8 +15,8 @@ from sglang.srt.mem_cache.pool_host.mamba import MambaPoolHost
 from sglang.srt.mem_cache.pool_host.mha import MHATokenToKVPoolHost
 from sglang.srt.model_executor.hook_manager import resolve_callable
 
-from akv_client.compat.builds import describe_build
 from akv_client.identity.sources import Sources, describe_remote_code
+from akv_client.sglang.code_identity import describe_code
 from akv_client.sglang.refusals import REFUSED_SETTINGS, REFUSED_VARIABLES, REFUSED_WINDOW_BACKENDS
 from akv_client.sglang.settings import (
     MODEL_SETTINGS,
@@ -70,7 +68,8 @@ def describe_model(model_id: str | None) -> dict[str, object]:
         "model_id": model_id,
         "files": _describe_files(sources),
         "config": _describe_config(sources),
-        "code": _describe_code(),
+        "code": _describe_code_choice(),
+        **describe_code(),
         "hooks": _describe_hooks(sources),
         "dtype": _describe_dtypes(),
         "quantization": _describe_quantization(sources),
@@ -138,7 +137,7 @@ def _describe_config(sources: Sources) -> object:
     }
 
 
-def _describe_code() -> object:
+def _describe_code_choice() -> object:
     model = runtime_context.process_model_config()
     settings = runtime_context.get_model()
     execution = runtime_context.get_exec()
@@ -146,7 +145,6 @@ def _describe_code() -> object:
     mamba = execution.mamba
     auto_map = model.hf_config.to_dict().get("auto_map") if settings.trust_remote_code else None
     return {
-        "releases": [describe_build(sglang), version("transformers")],
         "model": settings.model_impl,
         "remote": describe_remote_code(auto_map, None) if auto_map else None,
         "attention": [

@@ -6,7 +6,7 @@ import logging
 import secrets
 from collections.abc import Callable, Sequence
 from concurrent.futures import wait
-from functools import partial
+from functools import cache, partial
 from queue import SimpleQueue
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
@@ -21,6 +21,7 @@ from akv_client.identity.background import run_in_background
 from akv_client.identity.checkpoint import identify_checkpoint
 from akv_client.identity.keys import fingerprint
 from akv_client.identity.snapshot import FileSnapshot
+from akv_client.sglang.code_identity import describe_code
 from akv_client.sglang.plugin import ADAPTER_REQUESTS, may_change_weights, startup
 from akv_client.sglang.tags import Identities, tag_request
 from akv_client.sglang.tensors import checksum_models, freeze_adapter
@@ -56,10 +57,16 @@ def _or_random(checksum: Callable[[], bytes], subject: str, level: int = logging
         return secrets.token_bytes()
 
 
+@cache
+def _own_code() -> bytes:
+    return fingerprint(describe_code())
+
+
 def _checksum_current(runners: Sequence[Any]) -> bytes:
+    """Checksum this rank's weights and its code, on both of which the KV of the other ranks depends."""
     if runtime_context.is_control_broadcast_local():
         raise RuntimeError("with a local control broadcast, the ranks cannot compare their weights")
-    return checksum_models([runner.model for runner in runners])
+    return checksum_models([runner.model for runner in runners]) + _own_code()
 
 
 def _checksum_as_loaded(runners: Sequence[Any]) -> bytes:
@@ -162,8 +169,9 @@ class WeightTagger:
 
     def _identify_checkpoint(self, checksum: bytes, runners: Sequence[Any]) -> None:
         snapshots = _source_files(runners)
+        connect = self.options.get().connect
         try:
-            self._checkpoint = identify_checkpoint(checksum, snapshots, self.options.get().connect).hex()
+            self._checkpoint = identify_checkpoint(checksum, snapshots, connect, _own_code()).hex()
         except (OSError, RuntimeError) as error:
             logger.warning("akv: cannot identify the checkpoint, so requests bypass the cache: %s", error)
         self.on_change()

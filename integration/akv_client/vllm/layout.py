@@ -8,7 +8,6 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 import torch
-import vllm
 from vllm import envs
 from vllm.config import VllmConfig
 from vllm.distributed.kv_transfer.kv_connector.utils import get_current_attn_backends
@@ -16,7 +15,6 @@ from vllm.model_executor.layers.mamba.mamba_utils import get_conv_state_layout
 from vllm.platforms import current_platform
 from vllm.v1.kv_cache_interface import KVCacheConfig
 
-from akv_client.compat.builds import describe_build
 from akv_client.identity.keys import fingerprint
 from akv_client.vllm import compat
 from akv_client.vllm.chunks.geometry import Slice
@@ -112,7 +110,6 @@ def describe_worker(
             layout.append([number, group, layer, type(spec).__name__, fields])
 
     parts = {
-        "vllm": describe_build(vllm),
         "hardware": hardware,
         "attention_backend": sorted(backend.get_name() for backend in get_current_attn_backends(config)),
         "layout": layout,

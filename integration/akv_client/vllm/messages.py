@@ -37,7 +37,7 @@ class Handshake:
         block_bytes: The size of a block in each of the worker's slices.
         chunk_tokens: The longest chunk that the worker supports. The scheduler uses the minimum of all
             workers.
-        description: The result of `describe_worker`.
+        description: The results of `describe_code` and `describe_worker`.
         weights: The identity of the weights that the worker loaded, or None if `Shard.is_copy`.
         can_broadcast: True if the worker can broadcast its replicated slices, and so take part in a divided
             load. Any other worker reads all of its slices itself.

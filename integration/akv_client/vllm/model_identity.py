@@ -7,12 +7,12 @@ rounding, which also varies with the batch size. `tests/engines/vllm/settings.tx
 from __future__ import annotations
 
 import json
-from importlib.metadata import packages_distributions, version
 
 from vllm import envs
 from vllm.config import KernelConfig, ModelConfig, VllmConfig
 
 from akv_client.identity.sources import Sources, describe_remote_code
+from akv_client.vllm.code_identity import describe_config_class
 from akv_client.vllm.compat import compile_factors, config_revision, lookahead_tokens, settings
 
 # Environment variables that change the precision of weights or activations, or the format of a block. Each
@@ -114,14 +114,13 @@ def _describe_config(model: ModelConfig, sources: Sources) -> object:
 
 
 def _describe_code(model: ModelConfig, sources: Sources) -> object:
-    """Describe the model's code from outside vLLM: Transformers, plugins and remote code."""
+    """Describe which code the model uses. `describe_code` hashes the code that each worker has installed."""
     auto_map = model.hf_config.to_dict().get("auto_map") if model.trust_remote_code else None
-    uses_transformers = model.using_transformers_backend() or model.is_multimodal_model
     return [
         model.using_transformers_backend(),
-        version("transformers") if uses_transformers else None,
         model.model_class_overrides,
         _describe_model_class(model),
+        describe_config_class(model),
         describe_remote_code(auto_map, model.code_revision) if auto_map else None,
         sources.files(model.model, model.code_revision or model.revision) if auto_map else None,
     ]
@@ -137,12 +136,9 @@ def _describe_model_class(model: ModelConfig) -> object:
     return _describe_foreign_class(f"{entry.module_name}.{entry.class_name}")
 
 
-def _describe_foreign_class(name: str) -> object:
-    """Return a class's qualified name and package version, or None if the class is part of vLLM."""
-    package = name.partition(".")[0]
-    if package == "vllm":
-        return None
-    return [name, {version(distribution) for distribution in packages_distributions().get(package, ())}]
+def _describe_foreign_class(name: str) -> str | None:
+    """Return a class's qualified name, or None if the class is part of vLLM."""
+    return None if name.partition(".")[0] == "vllm" else name
 
 
 def _describe_extensions(config: VllmConfig, sources: Sources) -> object:

@@ -24,7 +24,7 @@ from vllm.lora.request import LoRARequest
 from vllm.v1.request import Request
 
 from akv_client.identity.background import run_in_background
-from akv_client.identity.keys import fingerprint
+from akv_client.identity.keys import VLLM_KEY_VERSION, fingerprint
 from akv_client.identity.verification import VerificationSalt
 from akv_client.vllm import compat
 from akv_client.vllm.chunks.hashes import ChunkHashes, Input
@@ -131,7 +131,7 @@ class RequestIdentifier:
     def engine_fingerprint(self) -> bytes | None:
         """Return the hash of the engine's settings and weights, or None until the weights are hashed."""
         digest = self._weights.model_digest
-        return digest and fingerprint([self._description, digest])
+        return digest and fingerprint([VLLM_KEY_VERSION, self._description, digest])
 
     def add(self, request: Request, *, is_apart: bool = False) -> None:
         """Register a new request, start hashing its media and embeddings, and try to bind it to weights.

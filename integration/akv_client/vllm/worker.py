@@ -13,10 +13,12 @@ from vllm.logger import init_logger
 from vllm.v1.kv_cache_interface import KVCacheConfig
 
 from akv_client.connector_options import OffloadOptions
+from akv_client.identity.keys import fingerprint
 from akv_client.identity.survey import survey_worker
 from akv_client.transfer.block_store import BlockStore
 from akv_client.vllm import compat
 from akv_client.vllm.chunks.geometry import Kind, choose_chunk_tokens, largest_slices, largest_value
+from akv_client.vllm.code_identity import describe_code
 from akv_client.vllm.layout import can_broadcast, describe_worker, find_node, find_pages, find_shard
 from akv_client.vllm.messages import Handshake, LoadReport, Step, WorkerReport
 from akv_client.vllm.staging import broadcaster, copier
@@ -97,13 +99,16 @@ class AkvWorker:
         self._invalid_blocks: set[int] = set()
         self._report = WorkerReport()
 
-        self._monitor = WeightMonitor(config, self._shard.number, store.options, options.hash_timeout)
+        code = describe_code(config)
+        self._monitor = WeightMonitor(
+            config, self._shard.number, store.options, fingerprint(code), options.hash_timeout
+        )
         self.handshake = Handshake(
             rank=self._rank,
             node=find_node(config),
             block_bytes=block_bytes,
             chunk_tokens=chunk_tokens,
-            description=describe_worker(config, kv_config, kv_caches),
+            description=code | describe_worker(config, kv_config, kv_caches),
             weights=None if self._shard.is_copy else self._monitor.latest,
             siblings=find_siblings(),
             can_broadcast=has_broadcasts,

@@ -65,14 +65,18 @@ class ModelIdentifier:
     """Tracks the identity of a worker's target and draft models. Use only on the thread that runs the model.
 
     The constructor checksums the tensors, and waits for the checkpoint's hash: for at most `lookup_timeout`,
-    which is enough to read a stored hash, and then for at most `hash_timeout` seconds.
+    which is enough to read a stored hash, and then for at most `hash_timeout` seconds. `code` is the
+    digest of the worker's code, for `identify_checkpoint`.
     """
 
     _version: bytes
 
-    def __init__(self, config: VllmConfig, options: ConnectorOptions, hash_timeout: int = 0) -> None:
+    def __init__(
+        self, config: VllmConfig, options: ConnectorOptions, code: bytes = b"", hash_timeout: int = 0
+    ) -> None:
         self._config = config
         self._options = options
+        self._code = code
         self._secret = os.urandom(32)  # Random substitute for the checksum of weights that cannot be read.
         # A draft model discards its own copies of the layers that it shares with the target. Collect those
         # copies now, so that the checksum does not include them.
@@ -116,7 +120,7 @@ class ModelIdentifier:
             logger.warning("akv: this engine %s, because %s", effect, blind_spot)
             checksum = os.urandom(32)
         try:
-            return identify_checkpoint(checksum, snapshots, self._options.connect)
+            return identify_checkpoint(checksum, snapshots, self._options.connect, self._code)
         except (OSError, RuntimeError) as error:
             logger.warning("akv: this engine shares no blocks with others: %s", error)
             return os.urandom(32)

@@ -22,16 +22,19 @@ class WeightMonitor:
         config: The engine's configuration.
         rank: The worker's `Shard.number`.
         options: The connector's options.
+        code: As for `ModelIdentifier`.
         hash_timeout: As for `ModelIdentifier`.
 
     Attributes:
         latest: The last report.
     """
 
-    def __init__(self, config: VllmConfig, rank: int, options: ConnectorOptions, hash_timeout: int) -> None:
+    def __init__(
+        self, config: VllmConfig, rank: int, options: ConnectorOptions, code: bytes, hash_timeout: int
+    ) -> None:
         self._rank = rank
         self._lora = observe_adapters(config.lora_config) if config.lora_config else []
-        self._model = ModelIdentifier(config, options, hash_timeout)
+        self._model = ModelIdentifier(config, options, code, hash_timeout)
         self._was_written = False
         self.latest = WeightReport(self._rank, 0, self._model.identity())
         self._correction = self.latest  # The last report that contradicted what the scheduler assumed.

@@ -54,7 +54,8 @@ class Tenant:
     def connect(self, arena_bytes: int = 0) -> Client:
         return connect(self.socket, namespace=self._namespace, arena_bytes=arena_bytes, timeout=30)
 
-    def identify(self, ranks: Sequence[tuple[bytes, FileSnapshot]]) -> bytes:
+    def identify(self, ranks: Sequence[tuple[bytes, FileSnapshot]], code: bytes = b"") -> bytes:
+        """Return the digest on which the ranks agree. `code` has one byte for each rank's code."""
         barrier = threading.Barrier(len(ranks), timeout=60)
         values: dict[tuple[str, int], object] = {}
 
@@ -66,7 +67,7 @@ class Tenant:
         def run(rank: int) -> bytes:
             _thread.gather = partial(gather, rank)
             checksum, snapshot = ranks[rank]
-            return checkpoint.identify_checkpoint(checksum, [snapshot], self.connect)
+            return checkpoint.identify_checkpoint(checksum, [snapshot], self.connect, code[rank : rank + 1])
 
         with ThreadPoolExecutor(len(ranks)) as pool:
             [digest] = set(pool.map(run, range(len(ranks))))
@@ -115,6 +116,11 @@ def test_new_copy_is_not_hashed(tenant: Tenant, file: Path, tmp_path: Path, hash
 def test_digest_is_the_same_at_every_parallel_size(tenant: Tenant, file: Path, tmp_path: Path) -> None:
     on_other_node = write_weights(tmp_path / "copy", b"ab")
     assert len({tenant.identify(load(file, *others)) for others in ([], [file], [on_other_node])}) == 1
+
+
+def test_ranks_whose_code_differs_share_only_with_the_same_ranks(tenant: Tenant, file: Path) -> None:
+    codes = (b"aa", b"ab", b"ba", b"ac", b"ab")
+    assert len({tenant.identify(load(file, file), code) for code in codes}) == 4
 
 
 def test_write_that_restores_the_mtime_changes_the_digest(tenant: Tenant, file: Path) -> None:

@@ -1,11 +1,10 @@
-"""An engine's interfaces and identity come from its code. tests/engines examines the real engines."""
+"""An engine's interfaces come from its code. tests/engines examines the real engines."""
 
 from dataclasses import dataclass
 from pathlib import Path
-from types import ModuleType
 
 import pytest
-from akv_client.compat.builds import MissingInterfaceError, describe_build, has_interface
+from akv_client.compat.builds import MissingInterfaceError, has_interface
 from akv_client.vllm import interfaces
 
 PRESENT = f"{__name__}:Request.field"
@@ -50,21 +49,3 @@ def test_build_with_a_part_of_a_release_is_refused(
     monkeypatch.setattr(interfaces, "ADDED_IN", {26: [PRESENT], 34: added})
     with pytest.raises(MissingInterfaceError, match=r"Request\.absent"):
         interfaces.find_release(version)
-
-
-@pytest.mark.parametrize("version", ["dev", "0.1.dev15830", "0.36.0+vendor"])
-def test_builds_with_one_version_differ_by_their_files(tmp_path: Path, version: str) -> None:
-    def describe(name: str, source: str, library: str) -> str:
-        folder = tmp_path / name / "models"
-        folder.mkdir(parents=True)
-        (folder / "llama.py").write_text(source)
-        (folder / "kernels.so").write_text(library)
-        (folder / "llama.pyc").write_text(name)
-        package = ModuleType(name)
-        vars(package).update(__version__=version, __path__=[str(folder.parent)])
-        return describe_build(package)
-
-    original = describe("original", "a", "a")
-    assert describe("copy", "a", "a") == original
-    assert describe("source", "b", "a") != original
-    assert describe("library", "a", "ab") != original
