@@ -73,20 +73,6 @@ def is_accepted(engine: str, version: str, environment: Mapping[str, str] = os.e
     return is_in_range(engine, version) or override == _name(engine, version)
 
 
-def may_clear_namespace(engine: str, version: str) -> bool:
-    """Return True if this release of an engine may clear the namespace, and otherwise log a warning.
-
-    An untested release might call the connector's clear without an operator's request. This restriction
-    applies even if `AKV_UNTESTED_RELEASE` is set.
-    """
-    if is_in_range(engine, version):
-        return True
-    logger.warning(
-        "akv: the untested %s %s may not clear the namespace; use `akv namespace clear`", engine, version
-    )
-    return False
-
-
 def check_release(engine: str, version: str) -> None:
     """Refuse an untested release, unless `$AKV_UNTESTED_RELEASE` specifies it, as in `vllm==0.37.0`.
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import threading
 import time
-import traceback
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import takewhile
@@ -13,7 +12,7 @@ from typing import Any, NoReturn
 
 import sglang
 
-from akv_client.compat.releases import check_release, may_clear_namespace
+from akv_client.compat.releases import check_release
 
 # Check the release first, because the imports below may fail obscurely in an untested release.
 check_release("SGLang", sglang.__version__)
@@ -24,7 +23,13 @@ from sglang.srt.mem_cache import hicache_storage as hicache
 from sglang.srt.mem_cache.hicache_storage import PoolHitPolicy, PoolTransfer, PoolTransferResult
 
 from akv_client.connector_options import ConnectorOptions
-from akv_client.identity.keys import fingerprint, fingerprint_parts, format_parts, part_key
+from akv_client.identity.keys import (
+    SGLANG_KEY_VERSION,
+    fingerprint,
+    fingerprint_parts,
+    format_parts,
+    part_key,
+)
 from akv_client.sglang.exporter import MetricsExporter
 from akv_client.sglang.guard import BATCH_SLOTS, PageGuard
 from akv_client.sglang.hicache_hooks import install_hooks
@@ -57,16 +62,6 @@ _SGLANG_OPTIONS = {
 # blocks a cache flush for 60 s. The limit does not apply to a `PlannedLoad`, which a flush cancels.
 _MAX_CALL_SECONDS = 20.0
 _NEEDS_V1 = 'akv needs "interface_v1": 1 in --hicache-storage-backend-extra-config'
-
-
-def _serves_clear_request() -> bool:
-    """Return True inside the scheduler's handler of `/hicache/storage-backend/clear`.
-
-    SGLang also clears its backend automatically, for example when it switches between prefill and decode. No
-    argument distinguishes the cases, so this function inspects the stack, and treats a clear from any other
-    caller as automatic.
-    """
-    return any(frame.name == "clear_hicache_storage_wrapped" for frame in traceback.extract_stack())
 
 
 def _is_first_on_node() -> bool:
@@ -347,11 +342,7 @@ class AkvStorage(hicache.HiCacheStorage):
         return self._transfer_all("store", transfers, prefix or ())
 
     def clear(self) -> None:
-        """Clear the namespace for all engines, but only at an operator's request."""
-        if not _serves_clear_request():
-            logger.info("akv: the namespace is kept; only /hicache/storage-backend/clear clears it")
-        elif may_clear_namespace("SGLang", sglang.__version__):
-            self._store.clear()
+        """Keep the pages, which other engines share. SGLang calls this when it switches its role."""
 
     def close(self) -> None:
         weight_tagger.on_change = lambda: None
@@ -468,7 +459,7 @@ class AkvStorage(hicache.HiCacheStorage):
         weights = weight_tagger.identity()
         if weights is None:
             return []
-        root = fingerprint([self._fingerprint, weights])
+        root = fingerprint([SGLANG_KEY_VERSION, self._fingerprint, weights])
         return [root + page.encode() for page in page_hashes]
 
     def _cache_keys(self, pool: str, hashes: Sequence[bytes]) -> list[bytes]:

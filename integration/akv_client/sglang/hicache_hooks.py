@@ -8,6 +8,7 @@ identity of its weights (see `tags.py`).
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -18,7 +19,12 @@ from queue import Empty
 from typing import Any
 
 from sglang.srt.managers.cache_controller import PrefetchAck
-from sglang.srt.managers.io_struct import AttachHiCacheStorageReqInput, AttachHiCacheStorageReqOutput
+from sglang.srt.managers.io_struct import (
+    AttachHiCacheStorageReqInput,
+    AttachHiCacheStorageReqOutput,
+    ClearHiCacheReqInput,
+    ClearHiCacheReqOutput,
+)
 from sglang.srt.mem_cache.base_prefix_cache import CacheRequestOutcome
 from sglang.srt.mem_cache.hicache_storage import PoolName
 from torch import distributed
@@ -41,6 +47,12 @@ from akv_client.sglang.weights import weight_tagger
 # progress in `_AckQueue`.
 _POLL_SECONDS = 0.05
 _POLICY_REFUSAL = f"akv does not support --hicache-write-policy {REFUSED_WRITE_POLICY}; {WRITE_POLICY_FIX}"
+_CLEAR_REFUSAL = (
+    "akv: refused to clear the storage backend, because other engines share its namespace; "
+    "run `akv namespace clear NAMESPACE` to clear it for all of them"
+)
+
+logger = logging.getLogger(__name__)
 
 
 def _backend(owner: Any) -> Any:
@@ -52,26 +64,33 @@ def _backend(owner: Any) -> Any:
 # Hooks that track the engine's requests and steps. They run on the scheduler's thread.
 
 
-def _refuse_write_back(scheduler: Any, requests: list[Any]) -> list[Any]:
-    """Reject the attach requests that specify the write_back policy, and return the other requests.
+def _find_refusal(request: Any) -> Any:
+    """Return the response to a control request that akv refuses, or None for any other request."""
+    # The check of the policy in `_start_threads` is not enough: if akv is already attached, SGLang changes
+    # the policy without reaching that check.
+    is_attach = isinstance(request, AttachHiCacheStorageReqInput)
+    if is_attach and request.hicache_write_policy == REFUSED_WRITE_POLICY:
+        return AttachHiCacheStorageReqOutput(success=False, message=_POLICY_REFUSAL)
+    if isinstance(request, ClearHiCacheReqInput):
+        logger.warning(_CLEAR_REFUSAL)  # The response has no field for a reason.
+        return ClearHiCacheReqOutput(success=False)
+    return None
 
-    The check in `_start_threads` is not enough: if akv is already attached, SGLang changes the policy without
-    reaching that check.
-    """
+
+def _refuse_requests(scheduler: Any, requests: list[Any]) -> list[Any]:
+    """Answer the requests that akv refuses, and return the other requests."""
     accepted = []
     for request in requests:
-        is_attach = isinstance(request, AttachHiCacheStorageReqInput)
-        if is_attach and request.hicache_write_policy == REFUSED_WRITE_POLICY:
-            refusal = AttachHiCacheStorageReqOutput(success=False, message=_POLICY_REFUSAL)
-            scheduler.send_control_output(refusal, request)
-        else:
+        if (refusal := _find_refusal(request)) is None:
             accepted.append(request)
+        else:
+            scheduler.send_control_output(refusal, request)
     return accepted
 
 
 def _process_requests(process: Callable[..., None], scheduler: Any, requests: list[Any]) -> None:
     if _backend(scheduler.tree_cache):
-        requests = _refuse_write_back(scheduler, requests)
+        requests = _refuse_requests(scheduler, requests)
     # With pipeline parallelism, `_end_pipeline_step` exchanges the checksums instead. The exchange is a
     # collective and would deadlock here, because later stages have not yet received these requests.
     is_pipeline = scheduler.pp_group.world_size > 1

@@ -37,7 +37,7 @@ class BlockStore:
 
     The `async` methods are tasks: pass them to `submit` or `run`, or await them in another task. All tasks
     run on one background thread. The other methods are thread-safe, but a task must not call those that
-    block: `run`, `clear` and `close`.
+    block: `run` and `close`.
 
     Loads and stores are queued per card, and continue as long as they make progress. After a transfer has
     failed, the gateway may still access its buffers in registered memory until `is_busy` returns False. A
@@ -212,25 +212,6 @@ class BlockStore:
                     "akv: a hung gateway or drive holds memory of a failed transfer; run akv status"
                 )
         return True
-
-    def clear(self) -> None:
-        """Drop the current stores, and clear the namespace for all engines.
-
-        Blocks until the stores' requests in flight complete, and then for at most `io_timeout`. A clear that
-        the gateway does not confirm takes effect before this client's next request.
-        """
-
-        async def drop_stores() -> None:
-            await self._writer.drop_all()
-            self._dialogs.forget()
-
-        self.run(drop_stores())
-        if self.client.clear_namespace(timeout=self.options.io_timeout):
-            logger.info("akv: cleared namespace %s", self.options.namespace)
-        else:
-            logger.warning(
-                "akv: namespace %s will be cleared when the gateway is back", self.options.namespace
-            )
 
     def close(self) -> None:
         """Disconnect, and block until the unfinished tasks have completed with misses."""

@@ -63,9 +63,7 @@ class _Store:
     allow_gaps: bool
     queued_at: float
     end: int = 0
-    dropped: bool = False
-    transfer: Transfer | None = None
-    wakeup: Future[None] = field(default_factory=Future)
+    has_written: bool = False
     finished: Future[None] = field(default_factory=Future)
 
     @property
@@ -84,18 +82,6 @@ class _Store:
             for name, part in self.parts.items()
             if part.blocks and not part.trailing
         )
-
-    def wake(self, _: object = None) -> None:
-        if not self.wakeup.done():
-            self.wakeup.set_result(None)
-
-    async def wait_for(self, others: Sequence[_Store]) -> None:
-        """Wait until all stores in `others` have finished, or this store is dropped."""
-        for other in others:
-            if not self.dropped and not other.finished.done():
-                self.wakeup = Future()
-                other.finished.add_done_callback(self.wake)
-                await completion(self.wakeup)
 
 
 class Writer:
@@ -121,7 +107,9 @@ class Writer:
         store = _Store(hashes, parts, self._dialogs.find(hashes), chained, allow_gaps, time.monotonic())
         self._stores.append(store)
         try:
-            await store.wait_for([other for other in self._stores[:-1] if is_prefix(other.hashes, hashes)])
+            for earlier in [other for other in self._stores[:-1] if is_prefix(other.hashes, hashes)]:
+                if not earlier.finished.done():
+                    await completion(earlier.finished)
             if self._is_behind_hole(store):
                 return StoreResult(Outcome.SHED, 0)
             outcome = await self._run(store)
@@ -131,17 +119,6 @@ class Writer:
         finally:
             self._stores.remove(store)
             store.finished.set_result(None)
-
-    async def drop_all(self) -> None:
-        """Drop the current stores, and wait for their requests in flight."""
-        stores = list(self._stores)
-        for store in stores:
-            store.dropped = True
-            store.wake()
-            if store.transfer:
-                self._runner.cancel(store.transfer)
-        for store in stores:
-            await completion(store.finished)
 
     def _is_behind_hole(self, store: _Store) -> bool:
         dialog = store.dialog
@@ -161,7 +138,7 @@ class Writer:
             dialog.hole_expiry = -math.inf
 
     async def _run(self, store: _Store) -> Outcome:
-        while not store.dropped:
+        while True:
             earlier = self._stores[: self._stores.index(store)]
             placement = await self._dialogs.place(store.dialog, store.hashes, store.parts)
             if placement is None:
@@ -175,8 +152,7 @@ class Writer:
                 outcome = await self._write(store, placement, len(store.hashes) if store.allow_gaps else hole)
                 self._dialogs.record(store.dialog, store.parts, placement)
                 return outcome
-            await store.wait_for(fillers[:1])
-        return Outcome.SHED
+            await completion(fillers[0].finished)
 
     def _fills(self, store: _Store, hashes: Sequence[bytes], position: int) -> bool:
         is_offered = position < len(hashes) and position in store.chained
@@ -191,8 +167,6 @@ class Writer:
         store.end = min(positions, default=hole)
         for end in round_ends(store.parts.values(), positions):
             to_write = {name: [at for at in missing[name] if store.end <= at <= end] for name in missing}
-            if store.dropped:
-                return Outcome.SHED
             if any(to_write.values()):
                 outcome = await self._write_round(store, placement, to_write)
                 if outcome is not Outcome.COMPLETE:
@@ -205,15 +179,15 @@ class Writer:
         self, store: _Store, placement: Placement, to_write: Mapping[bytes, list[int]]
     ) -> Outcome:
         size = sum(block_size(store.parts[name].blocks[at]) for name in to_write for at in to_write[name])
-        is_first = store.transfer is None
+        is_first = not store.has_written
         queued_at = store.queued_at if is_first else time.monotonic()
         transfer = Transfer("store", placement.card, size, MAX_STORE_WAIT, queued_at)
         if not store.completes_checkpoint:
             transfer.start_deadline = queued_at + MAX_STORE_WAIT
-        store.transfer = transfer
+        store.has_written = True
 
         results = {
-            name: self._put(store, name, positions, placement.stored[name], is_first)
+            name: self._put(store, transfer, name, positions, placement.stored[name], is_first)
             for name, positions in to_write.items()
             if positions
         }
@@ -224,7 +198,13 @@ class Writer:
         return transfer.outcome
 
     def _put(
-        self, store: _Store, name: bytes, positions: list[int], stored: set[int], is_first: bool
+        self,
+        store: _Store,
+        transfer: Transfer,
+        name: bytes,
+        positions: list[int],
+        stored: set[int],
+        is_first: bool,
     ) -> Future[list[bool]]:
         """Queue the writes of one part's blocks.
 
@@ -252,5 +232,4 @@ class Writer:
                 timeout=timeout,
             )
 
-        assert store.transfer is not None
-        return self._runner.move(store.transfer, buffers, submit)
+        return self._runner.move(transfer, buffers, submit)

@@ -367,7 +367,7 @@ def test_reattaching_leaks_no_pages(backend: Backend, keys: list[str]) -> None:
     assert backend.rpc.counter("direct_values") == direct + 6  # K and V.
 
 
-def test_clear_that_no_operator_asked_for_keeps_the_pages(backend: Backend, keys: list[str]) -> None:
+def test_backends_clear_keeps_the_pages(backend: Backend, keys: list[str]) -> None:
     backend.open()
     backend.rpc.store(keys, [0, 1, 2])
     backend.rpc.switch_role()

@@ -137,9 +137,15 @@ def test_memory_is_released_only_after_the_stores(testbed: EngineTestbed, engine
     assert_same_output(restored, computed)
 
 
-def test_clear(engine: SglangServer, prompt: StoredPrompt) -> None:
-    engine.call("POST", "/hicache/storage-backend/clear")
-    assert prompt.repeat() == 0
+def test_api_client_cannot_clear_the_namespace(
+    testbed: EngineTestbed, engine: SglangServer, prompt: StoredPrompt
+) -> None:
+    clears = testbed.counter("namespace_clears")
+    status, _text = engine.request("POST", "/hicache/storage-backend/clear", None)
+    assert prompt.repeat() == TOKENS
+    assert testbed.counter("namespace_clears") == clears
+    assert status == http.client.BAD_REQUEST
+    assert "akv namespace clear" in engine.read_log()
 
 
 def test_mla_is_written_once_per_pipeline_stage(

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from akv_client import connect
 
 from tests.support.engine_command import engine_command
 from tests.support.engine_prompts import TOKENS, StoredPrompt, wait_until_caching
@@ -61,7 +62,8 @@ def test_update_shares_only_with_the_same_update_whatever_came_before(
     assert cached(testbed, first.server, earlier.tokens) == 0
 
     prompt = testbed.tokens(TOKENS + 5)
-    first.server.call("POST", "/hicache/storage-backend/clear")
+    with connect(testbed.cluster.gateway.socket, namespace="default") as client:
+        assert client.clear_namespace(timeout=60)
     assert cached(testbed, first.server, prompt) == 0
     assert cached(testbed, second.server, prompt) == 0
 

@@ -74,7 +74,7 @@ def test_namespaces_share_no_chunk(dataplane: Dataplane, stored: Request) -> Non
 
 
 def test_cleared_chunks_are_gone(store: BlockStore, stored: Request) -> None:
-    store.clear()
+    assert store.client.clear_namespace()
     assert stored.look_up(store) == Found()
 
 

@@ -11,7 +11,6 @@ from akv_client.compat.releases import (
     TESTED_RELEASES,
     check_release,
     is_accepted,
-    may_clear_namespace,
     newest_release,
 )
 
@@ -31,7 +30,6 @@ def test_untested_release_is_named_before_the_engine_is_used(
 def test_any_build_of_a_tested_release_is_accepted(engine: str, suffix: str) -> None:
     version = newest_release(engine) + suffix
     check_release(engine, version)
-    assert may_clear_namespace(engine, version)
 
 
 @pytest.mark.parametrize("version", ["0.1.dev15830+g1a2b", "0.0.0.dev0", "dev", "1.0.10", "9.1.0rc1"])
@@ -58,9 +56,8 @@ def test_range_starts_at_its_oldest_release(engine: str, version: str, is_tested
     assert is_accepted(engine, version, {}) == (is_tested and engine == "vLLM")
 
 
-def test_override_admits_one_release_which_cannot_clear(engine: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_override_admits_one_release(engine: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(OVERRIDE_VARIABLE, f"{engine.lower()}==9.1.0")
     check_release(engine, "9.1.0+cpu")
-    assert not may_clear_namespace(engine, "9.1.0")
     with pytest.raises(ImportError):
         check_release(engine, "9.2.0")
