@@ -10,10 +10,10 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.formats import card, etcd, values, wire
+from tests.formats import card, etcd, keys, values, wire
 from tests.formats.recording import Format, load
 
-FORMATS = (wire.FORMAT, values.FORMAT, card.FORMAT, etcd.FORMAT)
+FORMATS = (wire.FORMAT, values.FORMAT, card.FORMAT, etcd.FORMAT, *keys.FORMATS)
 
 
 def record(kind: Format, directory: Path) -> bool:
