@@ -51,7 +51,8 @@ def describe_code() -> dict[str, object]:
 
 
 def _layer_modules(base: type) -> Iterator[str]:
-    for layer in base.__subclasses__():
+    layers: list[type] = base.__subclasses__()
+    for layer in layers:
         yield layer.__module__
         yield from _layer_modules(layer)
 
