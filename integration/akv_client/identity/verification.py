@@ -22,6 +22,8 @@ REPORT_KEY = "akv_probe"
 _SALT = re.compile(r"akv-probe-([0-9a-f]{32})-([0-9a-f]{32})")
 SURVEY_ID = "f" * 32
 """The `local` part of a survey's salt."""
+VERIFY_ADVICE = "akv: run `akv verify` once to check that restored KV gives this model's own output"
+"""The line that each engine logs when it starts."""
 
 
 def random_id() -> str:

@@ -30,6 +30,7 @@ from akv_client.identity.keys import (
     format_parts,
     part_key,
 )
+from akv_client.identity.verification import VERIFY_ADVICE
 from akv_client.sglang.exporter import MetricsExporter
 from akv_client.sglang.guard import BATCH_SLOTS, PageGuard
 from akv_client.sglang.hicache_hooks import install_hooks
@@ -143,6 +144,8 @@ class AkvStorage(hicache.HiCacheStorage):
         )
         self._config = config
         self._is_first_rank = config.tp_rank == config.pp_rank == config.attn_cp_rank == 0
+        if self._is_first_rank:
+            logger.info(VERIFY_ADVICE)
         # SGLang elects one writer of replicated KV for all nodes, but each node may have a private cache.
         self.requires_rank_local_backup = _is_first_on_node()
         self._model = describe_model(self._options.model_id)

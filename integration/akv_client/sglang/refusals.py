@@ -3,6 +3,7 @@
 _REMOTE_ENCODER = "media are encoded by weights that this server cannot see"
 _SIMULATED = "it computes wrong KV"
 REFUSED_SETTINGS = {
+    "dllm_algorithm": "SGLang turns off its hierarchical cache for a diffusion model",
     "elastic_ep_backend": "experts are dropped and reloaded without notice",
     "enable_mm_global_cache": _REMOTE_ENCODER,
     "enable_streaming_session": "SGLang crashes in a session's second turn if it has a storage backend",

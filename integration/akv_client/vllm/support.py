@@ -7,17 +7,17 @@ from typing import Any
 
 import vllm
 from vllm.config import ModelConfig, ParallelConfig, VllmConfig, get_current_vllm_config
-from vllm.logger import init_logger
 from vllm.platforms import current_platform
 from vllm.v1.kv_cache_interface import KVCacheConfig
 
-from akv_client.vllm import compat, proven_architectures
+from akv_client.vllm import compat
 from akv_client.vllm.messages import Siblings
 from akv_client.vllm.transfer_config import refuse_cpu_tier
 
-logger = init_logger("vllm.akv")
-
 _MODULE_PATH = "kv_connector_module_path"
+_NO_CONNECTOR = "run this model without a connector"
+# This class has the layers of Qwen3-ASR, and differs only in how it divides audio into prompts.
+_CHECKED_REALTIME_MODELS = {"Qwen3ASRRealtimeGeneration"}
 
 
 class UnsupportedError(ValueError):
@@ -79,32 +79,35 @@ def _refuse_limits(limits: Iterable[compat.Limit]) -> None:
 def _check_model(config: VllmConfig, kv_config: KVCacheConfig) -> None:
     """Refuse a model whose requests cannot resume from the KV of another request with the same prefix."""
     model = config.model_config
-    fix = "run this model without a connector"
+    _check_decoding(model)
     is_prefix_lm = (
         "PrefixLM" in str(config.scheduler_config.scheduler_cls)
         or "HrmTextForCausalLM" in model.architectures
     )
     if is_prefix_lm or not getattr(model.hf_text_config, "is_causal", True):
-        raise UnsupportedError("non-causal attention", fix)
+        raise UnsupportedError("non-causal attention", _NO_CONNECTOR)
     if model.rswa_window:  # A token's KV depends on whether the token is in the prompt or in the reply.
-        raise UnsupportedError("a sliding window that covers only the reply", fix)
+        raise UnsupportedError("a sliding window that covers only the reply", _NO_CONNECTOR)
     if model.pooler_config and not model.is_prefix_caching_supported:
-        raise UnsupportedError("pooling that needs every token's output", fix)
+        raise UnsupportedError("pooling that needs every token's output", _NO_CONNECTOR)
     if model.is_encoder_decoder:
-        raise UnsupportedError("encoder-decoder models", fix)
+        raise UnsupportedError("encoder-decoder models", _NO_CONNECTOR)
     for cls in compat.unknown_caches(kv_config):
-        raise UnsupportedError(f"a KV cache of the class {cls.__module__}.{cls.__name__}", fix)
+        raise UnsupportedError(f"a KV cache of the class {cls.__module__}.{cls.__name__}", _NO_CONNECTOR)
 
 
-def warn_if_unproven(model: ModelConfig) -> None:
-    """Advise `akv verify`, unless the manual lists the model's architecture as proven with this release."""
-    is_proven_release = compat.RELEASE == proven_architectures.RELEASE
-    if not is_proven_release or model.architecture not in proven_architectures.ARCHITECTURES:
-        logger.warning(
-            "akv: %s is not proven with vLLM 0.%d; run `akv verify` to check its restored KV",
-            model.architecture,
-            compat.RELEASE,
-        )
+def _check_decoding(model: ModelConfig) -> None:
+    """Refuse the ways of decoding for which no test has checked a restore.
+
+    A diffusion model rewrites the KV of a block of tokens until the block is final. A realtime model may add
+    audio to its generated tokens, and cache its audio encoder's KV too. The architecture's name identifies
+    such a model, because importing its class could initialize CUDA in the scheduler's process.
+    """
+    names = {model.architecture, *model.architectures}
+    if model.is_diffusion or any("Diffusion" in name for name in names):
+        raise UnsupportedError("diffusion models", _NO_CONNECTOR)
+    if any("Realtime" in name for name in names - _CHECKED_REALTIME_MODELS):
+        raise UnsupportedError("this realtime model", _NO_CONNECTOR)
 
 
 def find_siblings() -> Siblings:

@@ -70,7 +70,7 @@ def test_mla_blocks_are_written_and_read_once_for_all_ranks(testbed: EmulatedTes
     assert (metrics["akv_store_bytes"], metrics["akv_load_bytes"]) == (size, size)
 
 
-def test_engine_advises_verification_if_its_architecture_is_not_proven(testbed: EmulatedTestbed) -> None:
-    log = testbed.read_log(testbed.engine(LAYOUTS["dense"]))
-    [line] = [line for line in log.splitlines() if "akv: Model is not proven" in line]
-    assert "`akv verify`" in line
+def test_engine_advises_verification_once(testbed: EmulatedTestbed) -> None:
+    log = testbed.read_log(testbed.engine(LAYOUTS["dense"], ranks=2))
+    [line] = [line for line in log.splitlines() if "`akv verify`" in line]
+    assert "INFO" in line

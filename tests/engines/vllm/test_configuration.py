@@ -25,6 +25,7 @@ def driver(testbed: VllmTestbed) -> Iterator[Any]:
     [
         ({"hf_overrides": {"is_causal": False}}, {}, "non-causal attention"),
         ({"hf_overrides": {"architectures": ["HrmTextForCausalLM"]}}, {}, "non-causal attention"),
+        ({"hf_overrides": {"canvas_length": 32}}, {}, "diffusion models"),
         ({"hf_overrides": {"rswa_window": 128}}, {}, "covers only the reply"),
         ({"runner": "pooling", "pooler_config": {"seq_pooling_type": "MEAN"}}, {}, "pooling"),
         ({"prefix_caching_hash_algo": "xxhash"}, {}, "--prefix-caching-hash-algo sha256"),

@@ -112,6 +112,7 @@ def test_invalid_option_is_refused(command: str, option: str, message: str) -> N
             "--hicache-storage-backend-extra-config",
         ),
         ("sglang serve M --disable-radix-cache", "--disable-radix-cache"),
+        ("sglang serve M --dllm-algorithm LowConfidence", "--dllm-algorithm"),
         ("sglang serve M --language-only", "--language-only"),
         ("sglang serve M --enable-streaming-session", "--enable-streaming-session"),
         ("sglang serve M --hicache-write-policy write_back", "--hicache-write-policy"),
