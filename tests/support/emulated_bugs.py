@@ -187,6 +187,24 @@ def forget_the_last_layer() -> None:
     wrap(compat, "layer_specs", without_last)
 
 
+def copy_only_eight_layers() -> None:
+    """The connector neither stores nor restores the layers of a group that follow its eighth."""
+
+    def first_eight(layer_specs: Callable[..., dict[str, object]], *args: object) -> dict[str, object]:
+        return dict(list(layer_specs(*args).items())[:8])
+
+    wrap(compat, "layer_specs", first_eight)
+
+
+def forget_layer_100() -> None:
+    """The connector skips one decoder layer, which only the deepest released models have."""
+
+    def without_it(layer_specs: Callable[..., dict[str, object]], *args: object) -> dict[str, object]:
+        return {name: spec for name, spec in layer_specs(*args).items() if ".100." not in name}
+
+    wrap(compat, "layer_specs", without_it)
+
+
 def store_sharded_layers_once() -> None:
     """Every rank restores the first rank's heads."""
     patch.object(compat, "layer_shards", return_value=1).start()

@@ -75,7 +75,13 @@ class Engine:
         self._unfinished: dict[str, Reply] = {}
         self._submitted_at: dict[str, float] = {}
         self._finished: dict[str, Reply] = {}
-        executor = partial(EmulatedExecutor, gpu=config.gpu, stats=self._stats, on_step=self._count_step)
+        executor = partial(
+            EmulatedExecutor,
+            gpu=config.gpu,
+            depth=config.layout.depth,
+            stats=self._stats,
+            on_step=self._count_step,
+        )
         vllm_config = create_vllm_config(config, directory)
         self._core = EngineCore(vllm_config, cast(type[EmulatedExecutor], executor), collect_stats=True)
         self._executor = cast(EmulatedExecutor, self._core.model_executor)

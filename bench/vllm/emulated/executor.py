@@ -18,6 +18,7 @@ from vllm.v1.serial_utils import run_method
 from bench.vllm.emulated.broadcaster import Interconnect
 from bench.vllm.emulated.config import Gpu
 from bench.vllm.emulated.device import Device
+from bench.vllm.emulated.layouts import Depth
 from bench.vllm.emulated.results import CollectiveError, Stats
 from bench.vllm.emulated.runner import PendingOutput
 from bench.vllm.emulated.worker import Worker
@@ -52,10 +53,16 @@ class EmulatedExecutor(Executor):
     """
 
     def __init__(
-        self, config: VllmConfig, gpu: Gpu, stats: Stats, on_step: Callable[[SchedulerOutput], None]
+        self,
+        config: VllmConfig,
+        gpu: Gpu,
+        depth: Depth,
+        stats: Stats,
+        on_step: Callable[[SchedulerOutput], None],
     ) -> None:
         self.worker_cpu = 0.0
         self._poll_seconds = gpu.poll_seconds
+        self._depth = depth
         self._on_step = on_step
         self._has_processes = config.parallel_config.distributed_executor_backend != "uni"
         broadcasts: list[object] = []
@@ -71,7 +78,7 @@ class EmulatedExecutor(Executor):
 
     @override
     def _init_executor(self) -> None:
-        self.collective_rpc("load_model")
+        self.collective_rpc("load_model", args=(self._depth,))
 
     @override
     def check_health(self) -> None:

@@ -6,8 +6,10 @@ word's offset. Heads are numbered over all ranks, so the values do not depend on
 
 from __future__ import annotations
 
+import mmap
 import zlib
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 
 import numpy as np
 import torch
@@ -24,6 +26,8 @@ from vllm.v1.worker.utils import allocate_kv_cache, copy_kv_cache_blocks_inplace
 
 from bench.vllm.emulated.results import Stats, WrongKvError
 from bench.vllm.emulated.sequence import Indices, Query, Words
+
+_MAP_NORESERVE = 0x4000  # The module `mmap` has this constant only from Python 3.13 on.
 
 
 def _shard(config: VllmConfig, spec: KVCacheSpec) -> int:
@@ -204,13 +208,9 @@ class KvCache:
     """One GPU's KV cache, laid out by vLLM. `tensors` has each layer's view of it."""
 
     def __init__(self, config: VllmConfig, kv_config: KVCacheConfig, stats: Stats) -> None:
-        self.tensors = allocate_kv_cache(
-            kv_config,
-            torch.device("cpu"),
-            config.cache_config.get_resolved_kv_cache_layout(),
-            # Unlike torch.zeros, this takes no memory until it is written.
-            allocate=lambda size: torch.from_numpy(np.zeros(size, np.int8)),
-        )
+        self._mappings: list[mmap.mmap] = []
+        layout = config.cache_config.get_resolved_kv_cache_layout()
+        self.tensors = allocate_kv_cache(kv_config, torch.device("cpu"), layout, allocate=self._allocate)
         self._blocks = kv_config.num_blocks
         self._stats = stats
         self._attention: list[_AttentionLayer] = []
@@ -224,6 +224,14 @@ class KvCache:
                     self._attention.append(_RingLayer(config, kv_config, number, name, cache))
                 else:
                     self._attention.append(_AttentionLayer(config, kv_config, number, name, cache))
+
+    def _allocate(self, size: int) -> torch.Tensor:
+        """Return zeros that take no memory until they are written, so their size may exceed the host's."""
+        mapping = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | _MAP_NORESERVE)
+        with suppress(OSError):  # Huge pages save page faults, if the kernel has them.
+            mapping.madvise(mmap.MADV_HUGEPAGE)
+        self._mappings.append(mapping)
+        return torch.frombuffer(mapping, dtype=torch.int8)
 
     def prepare_blocks(self, step: SchedulerOutput) -> None:
         """Zero the new blocks, and copy the shared ones that a request will write."""
@@ -252,5 +260,6 @@ class KvCache:
             self._stats.checked_bytes += layer.forward(batch)
 
     def discard(self) -> None:
-        for tensor in self.tensors.values():
-            tensor.zero_()
+        """Make the whole cache read as zeros."""
+        for mapping in self._mappings:
+            mapping.madvise(mmap.MADV_DONTNEED)

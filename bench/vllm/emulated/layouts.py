@@ -2,10 +2,21 @@
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
 VOCABULARY = 512
+MAX_DEPTH = 128
+"""A number of decoder layers that exceeds the 126 of Llama 3.1 405B."""
+
+
+class Depth(enum.Enum):
+    """The decoder layers that an engine has of a model that vLLM's own class builds."""
+
+    SHALLOW = enum.auto()  # The first layers, until each kind of cache has occurred twice.
+    CONFIGURED = enum.auto()  # The layers of the configuration.
+    DEEP = enum.auto()  # The layers of the configuration, repeated until there are `MAX_DEPTH`.
 
 
 @dataclass(frozen=True)
@@ -15,10 +26,12 @@ class Layout:
     Attributes:
         hf_config: The keys of the model's `config.json` that shape the cache.
         block_size: Tokens per block. vLLM raises it if a recurrent state is larger than a block.
+        depth: The layers that an engine has, if the layout `is_real`.
     """
 
     hf_config: Mapping[str, object]
     block_size: int = 32
+    depth: Depth = Depth.CONFIGURED
 
     @property
     def is_real(self) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from itertools import groupby
 from unittest.mock import MagicMock
@@ -16,22 +17,36 @@ from vllm.v1.kv_cache_interface import KVCacheLayerConfig
 from vllm.v1.worker.gpu.attn_utils import get_kv_cache_layer_configs
 
 from bench.vllm.emulated.hopper import WithoutMemory
+from bench.vllm.emulated.layouts import MAX_DEPTH, Depth
 
 _LAYERS_PER_KIND = 2
+_NUMBER = re.compile(r"\b\d+\b")
 
 
-def register_real_layers(config: VllmConfig) -> None:
+def register_real_layers(config: VllmConfig) -> torch.nn.Module:
     """Add the model's layers to the forward context of `config`, and let vLLM fit the block size to them.
 
     `config` must be vLLM's current one, and must have one pipeline stage.
+
+    Returns:
+        The model, on the meta device.
     """
     _join_groups(config.parallel_config.rank, config.parallel_config.tensor_parallel_size)
     with set_default_torch_dtype(config.model_config.dtype), torch.device("meta"), WithoutMemory():
-        initialize_model(config)
+        model: torch.nn.Module = initialize_model(config)
     current_platform.update_block_size_for_backend(config)
+    return model
 
 
-def keep_first_layers(config: VllmConfig) -> None:
+def set_depth(config: VllmConfig, depth: Depth) -> None:
+    """Remove or add layers in the forward context, after `register_real_layers`."""
+    if depth is Depth.SHALLOW:
+        _keep_first_layers(config)
+    elif depth is Depth.DEEP:
+        _repeat_layers(config)
+
+
+def _keep_first_layers(config: VllmConfig) -> None:
     """Remove the later layers from the forward context, so that an engine moves few bytes.
 
     The remaining layers are the first decoder layers, until each kind of cache has occurred twice.
@@ -50,9 +65,22 @@ def keep_first_layers(config: VllmConfig) -> None:
         needed -= names
 
 
+def _repeat_layers(config: VllmConfig) -> None:
+    """Register the layers that have a cache again under later numbers, until there are `MAX_DEPTH`."""
+    layers = config.compilation_config.static_forward_context
+    names = list(get_kv_cache_layer_configs(config))
+    period = 1 + max(map(_depth, names))
+    for offset in range(period, MAX_DEPTH, period):
+        for name in names:
+            number = offset + _depth(name)
+            if number < MAX_DEPTH:
+                layers[_NUMBER.sub(str(number), name, count=1)] = layers[name]
+
+
 def _depth(layer_name: str) -> int:
     """Return the number of a layer's decoder layer, or 0 if its name has none."""
-    return next((int(part) for part in layer_name.split(".") if part.isdigit()), 0)
+    match = _NUMBER.search(layer_name)
+    return int(match[0]) if match else 0
 
 
 def _join_groups(tensor_rank: int, ranks: int) -> None:

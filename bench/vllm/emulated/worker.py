@@ -22,8 +22,9 @@ from vllm.v1.worker.worker_base import CompilationTimes
 from bench.vllm.emulated.broadcaster import Communicator, Interconnect
 from bench.vllm.emulated.device import Device
 from bench.vllm.emulated.layers import register_layers
+from bench.vllm.emulated.layouts import Depth
 from bench.vllm.emulated.model import has_real_layers
-from bench.vllm.emulated.real_layers import keep_first_layers, register_real_layers
+from bench.vllm.emulated.real_layers import register_real_layers, set_depth
 from bench.vllm.emulated.runner import ModelRunner
 from bench.vllm.emulated.weights import Weights
 
@@ -92,10 +93,10 @@ class Worker:
         finally:
             self.connector = kv_transfer_state._KV_CONNECTOR_AGENT
 
-    def load_model(self) -> None:
+    def load_model(self, depth: Depth) -> None:
         if has_real_layers(self.config):
             register_real_layers(self.config)
-            keep_first_layers(self.config)
+            set_depth(self.config, depth)
         else:
             register_layers(self.config, self.device.gpu)
             Platform.update_block_size_for_backend(self.config)

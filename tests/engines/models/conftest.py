@@ -2,10 +2,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.model_table.prover import Prover, start_prover
+from tests.support.model_table.checker import Checker, start_checker
 
 
 @pytest.fixture(scope="session")
-def prover(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Prover]:
-    with start_prover(tmp_path_factory.mktemp("models")) as prover:
-        yield prover
+def checker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Checker]:
+    with start_checker(tmp_path_factory.mktemp("models")) as checker:
+        yield checker

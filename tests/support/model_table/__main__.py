@@ -1,22 +1,21 @@
-"""Walks vLLM's registry, and writes the manual's table and the client's list of proven architectures."""
+"""Walks vLLM's registry, and writes the manual's table."""
 
 import sys
 
-from tests.support.model_table.prover import start_prover
-from tests.support.model_table.results import NotProvenError
-from tests.support.model_table.table import render
+from tests.support.model_table.checker import start_checker
+from tests.support.model_table.results import LayoutCheckError
+from tests.support.model_table.table import PAGE, render
 from tests.support.model_table.walk import DIRECTORY, walk
 
 
 def main() -> None:
-    with start_prover(DIRECTORY / "logs") as prover:
+    with start_checker(DIRECTORY / "logs") as checker:
         try:
-            results = walk(prover)
-        except NotProvenError as error:
+            results = walk(checker)
+        except LayoutCheckError as error:
             sys.exit(str(error))
-    for file, text in render(results).items():
-        file.write_text(text)
-        print(f"wrote {file}")
+    PAGE.write_text(render(results))
+    print(f"wrote {PAGE}")
 
 
 if __name__ == "__main__":

@@ -10,7 +10,7 @@ from typing import Any
 import yaml
 
 from bench.vllm.emulated.config import EngineConfig
-from bench.vllm.emulated.layouts import Layout
+from bench.vllm.emulated.layouts import Depth, Layout
 
 FILE = Path(__file__).with_suffix(".yaml")
 _FLAGS = {
@@ -19,7 +19,19 @@ _FLAGS = {
     "max_num_seqs": 8,
     "max_num_batched_tokens": 2048,
 }
-_OWN_KEYS = ("models", "like", "text_only", "mocks", "answers", "ranks", "flags", "vllm_refuses", "not_built")
+_OWN_KEYS = (
+    "models",
+    "inside",
+    "standalone",
+    "like",
+    "text_only",
+    "mocks",
+    "answers",
+    "ranks",
+    "flags",
+    "vllm_refuses",
+    "not_built",
+)
 
 
 @dataclass(frozen=True, eq=False)
@@ -29,6 +41,8 @@ class Architecture:
     name: str
     hf_config: Mapping[str, Any]
     models: str
+    inside: str | None = None
+    standalone: bool = False
     like: str | None = None
     text_only: bool = False
     mocks: Sequence[str] = ()
@@ -38,8 +52,15 @@ class Architecture:
     vllm_refuses: bool = False
     not_built: str | None = None
 
-    def engine(self, ranks: int, blocks: int, connector: Mapping[str, object] | None) -> EngineConfig:
-        layout = Layout({"architectures": [self.name], **self.hf_config})
+    @property
+    def outer_class(self) -> str:
+        """The architecture that vLLM must choose for this entry."""
+        return self.inside or self.name
+
+    def engine(
+        self, ranks: int, blocks: int, connector: Mapping[str, object] | None, depth: Depth
+    ) -> EngineConfig:
+        layout = Layout({"architectures": [self.outer_class], **self.hf_config}, depth=depth)
         flags = self.engine_flags(ranks) | {"language_model_only": True}
         return EngineConfig(layout, blocks, connector, flags)
 

@@ -4,6 +4,8 @@
 # are not part of config.json:
 #
 #   models        The names by which users know the models. Every entry needs this key.
+#   inside        The class of the released model, which contains this one. The entry is that class's config.json.
+#   standalone    Checkpoints name this class directly, although vLLM's code also chooses it by name.
 #   like          The model type whose defaults complete the entry, if its own class is remote or lacks them.
 #   text_only     Mock the tokenizer and processors, and omit the media encoders that fail to build.
 #   mocks         The packages that the model imports, and that are not installed.
@@ -46,6 +48,8 @@ shared:
   - &qwen4 {indexer_n_heads: 4, indexer_kv_heads: 1, indexer_head_dim: 128, indexer_budget: 2048,
     indexer_compress_ratio: 4, partial_rotary_factor: 0.25, output_gate_type: sigmoid, ple_layer_ids: [2],
     eos_token_id: 1, ngram_vocab_size_base: 1000}
+  - &step3 {model_type: step3_vl, text_config: {architectures: [Step3TextForCausalLM], moe_layers_enum: "1",
+    tie_word_embeddings: false}}
   - &step3p5 {use_moe_router_bias: true, need_fp32_gate: true, norm_expert_weight: true, rope_theta: 10000,
     moe_layers_enum: "1"}
   - &step5 {num_hidden_layers: 4, num_attention_heads: 64, num_attention_groups: 4, head_dim: 192,
@@ -60,7 +64,6 @@ shared:
     hidden_stride: 2, temporal_patch_size: 1}, visual_vocab_size: 65536}
   - &cohere_asr {not_built: "vLLM needs files or fields that only its checkpoint has. It has cross-attention,
     like Whisper."}
-  - &diffusion {not_built: "akv accepts it, but the emulated GPU cannot decode by diffusion."}
   - &hy4 {num_hidden_layers: 3, layer_types: [indexed_attention, indexed_attention, indexed_attention]}
   - &mixed {num_hidden_layers: 2, layer_types: [sliding_attention, full_attention], sliding_window: 512}
 
@@ -83,9 +86,9 @@ architectures:
     <<: [*bailing, *mla], layer_group_size: 4, group_norm_size: 8}
   BailingMoeV2ForCausalLM: {models: "Ling 2.0, Ring 2.0", model_type: bailing_moe, like: llama, <<: *bailing}
   BailingMoeV3ForCausalLM: {models: Ling 3 (Bailing MoE V3), model_type: bailing_hybrid, like: llama,
-    <<: [*bailing, *mla], layer_group_size: 4, no_kda_lora: true, short_conv_kernel_size: 4}
+    <<: [*bailing, *mla], layer_group_size: 4, no_kda_lora: true, short_conv_kernel_size: 4, standalone: true}
   BailingMoeV3VLForConditionalGeneration: {models: Ling 3 VL (Bailing MoE V3), model_type: bailing_moe_v3_vl,
-    text_config: {no_kda_lora: true}}
+    text_config: {no_kda_lora: true}, standalone: true}
   BeamForCausalLM: {models: Beam, model_type: beam, num_hidden_layers: 2, layer_types: [sliding_attention,
     full_attention]}
   BeeForConditionalGeneration: {models: Bee, model_type: llava_onevision}
@@ -130,7 +133,7 @@ architectures:
     vision_downsample_ratio: 2}
   DeepseekVLV2ForCausalLM: {models: DeepSeek-VL2, model_type: deepseek_vl_v2, text_only: true,
     language_config: *deepseek2}
-  DiffusionGemmaForBlockDiffusion: {models: DiffusionGemma, <<: *diffusion}
+  DiffusionGemmaForBlockDiffusion: {models: DiffusionGemma, model_type: diffusion_gemma}
   DomynEdgeForCausalLM: {models: Domyn Edge, model_type: domynedge, like: llama, num_hidden_layers: 2,
     position_layers: [rope, nope], window_sizes: [[512, 0], [-1, 0]]}
   DoryForCausalLM: {models: Dory, model_type: dory, ranks: [1]}
@@ -174,10 +177,10 @@ architectures:
   Gemma2ForCausalLM: {models: Gemma 2, model_type: gemma2}
   Gemma3ForCausalLM: {models: Gemma 3, model_type: gemma3_text}
   Gemma3ForConditionalGeneration: {models: Gemma 3 with vision, model_type: gemma3}
-  Gemma3nForCausalLM: {models: Gemma 3n, model_type: gemma3n_text}
-  Gemma3nForConditionalGeneration: {models: Gemma 3n with media, model_type: gemma3n, text_only: true}
-  Gemma4ForCausalLM: {models: Gemma 4, model_type: gemma4_text, num_kv_shared_layers: 12}
-  Gemma4ForConditionalGeneration: {models: Gemma 4 with media, model_type: gemma4, vision_config: {}}
+  Gemma3nForCausalLM: {models: Gemma 3n without media, model_type: gemma3n_text}
+  Gemma3nForConditionalGeneration: {models: Gemma 3n, model_type: gemma3n, text_only: true}
+  Gemma4ForCausalLM: {models: Gemma 4 without media, model_type: gemma4_text, num_kv_shared_layers: 12}
+  Gemma4ForConditionalGeneration: {models: Gemma 4, model_type: gemma4, vision_config: {}}
   Gemma4ForSlotDecision: {models: Gemma 4 for slot decisions, model_type: gemma4, vision_config: {},
     baseten_modeling_overrides: {attention: {full_attention: block_bidirectional, sliding_attention: causal},
     readout: slot_lm, n_slots: 8}, vllm_refuses: true}
@@ -194,7 +197,8 @@ architectures:
   Glm4vForConditionalGeneration: {models: GLM-4.1V, model_type: glm4v}
   Glm4vMoeForConditionalGeneration: {models: "GLM-4.5V, GLM-4.6V", model_type: glm4v_moe,
     text_config: {head_dim: 128, use_qk_norm: false}}
-  Glm5NextForCausalLM: {models: GLM-5.3-Flash, model_type: glm5_next_text, <<: *glm53}
+  Glm5NextForCausalLM: {models: GLM-5.3-Flash, inside: Glm5NextForConditionalGeneration, model_type: glm5_next,
+    text_config: *glm53}
   Glm5NextForConditionalGeneration: {models: GLM-5.3-Flash with vision, model_type: glm5_next,
     text_config: *glm53}
   GlmAsrForConditionalGeneration: {models: GLM-ASR, model_type: glmasr}
@@ -271,8 +275,8 @@ architectures:
   KimiK25ForConditionalGeneration: {models: Kimi K2.5, model_type: kimi_k25}
   KimiK31ForConditionalGeneration: {models: Kimi K3.1, model_type: kimi_k31, text_config: {<<: *kimi_k3,
     dsa_config: {dsa_layers: [4, 8]}}}
-  KimiK3ForConditionalGeneration: {models: Kimi K3 with vision, model_type: kimi_k3, text_config: *kimi_k3}
-  KimiLinearForCausalLM: {models: "Kimi K3, Kimi Linear", model_type: kimi_linear, <<: *kimi_k3}
+  KimiK3ForConditionalGeneration: {models: Kimi K3, model_type: kimi_k3, text_config: *kimi_k3}
+  KimiLinearForCausalLM: {models: Kimi Linear, model_type: kimi_linear, <<: *kimi_k3}
   KimiVLForConditionalGeneration: {models: Kimi-VL, model_type: kimi_vl, text_config: *deepseek2}
   Kolibri1ForCausalLM: {models: Kolibri1, <<: *remote}
   LagunaForCausalLM: {models: Laguna, model_type: laguna, <<: *mixed}
@@ -281,11 +285,11 @@ architectures:
     full_attention]}
   Lfm2VlForConditionalGeneration: {models: LFM2-VL, model_type: lfm2_vl, text_config: *lfm2}
   Lfm3AudioForConditionalGeneration: {models: LFM3 Audio, model_type: lfm3_audio}
-  Lfm3ForCausalLM: {models: LFM3, model_type: lfm3}
+  Lfm3ForCausalLM: {models: LFM3, model_type: lfm3, standalone: true}
   Lfm3OmniForConditionalGeneration: {models: LFM3 Omni, model_type: lfm3_omni}
   Lfm3VlForConditionalGeneration: {models: LFM3-VL, model_type: lfm3_vl}
   LightOnOCRForConditionalGeneration: {models: LightOnOCR, model_type: lighton_ocr, text_only: true}
-  Llama4ForCausalLM: {models: Llama 4, model_type: llama4_text}
+  Llama4ForCausalLM: {models: Llama 4 without vision, model_type: llama4_text}
   Llama4ForConditionalGeneration: {models: "Llama 4 Scout, Llama 4 Maverick", model_type: llama4}
   Llama_Nemotron_Nano_VL: {models: Llama Nemotron Nano VL, model_type: llama_nemotron_nano_vl, <<: *intern}
   LlamaForCausalLM: {models: "Llama 2, Llama 3, Llama 3.1, Llama 3.2, Llama 3.3, Yi", model_type: llama}
@@ -318,7 +322,8 @@ architectures:
   MiniCPMV4_6ForConditionalGeneration: {models: MiniCPM-V 4.6, model_type: minicpmv4_6}
   MiniCPMV4_7ForConditionalGeneration: {models: MiniCPM-V 4.7, model_type: minicpmv4_7}
   MiniMaxM2ForCausalLM: {models: MiniMax-M2, model_type: minimax_m2, rotary_dim: 64, scoring_func: sigmoid}
-  MiniMaxM3SparseForCausalLM: {models: MiniMax-M3, model_type: minimax_m3_vl_text, <<: *minimax3}
+  MiniMaxM3SparseForCausalLM: {models: MiniMax-M3, inside: MiniMaxM3SparseForConditionalGeneration,
+    model_type: minimax_m3_vl, text_config: *minimax3}
   MiniMaxM3SparseForConditionalGeneration: {models: MiniMax-M3 with vision, model_type: minimax_m3_vl,
     text_config: *minimax3}
   Ministral3ForCausalLM: {models: Ministral 3, model_type: ministral3}
@@ -376,8 +381,8 @@ architectures:
   NemotronH_Super_Omni_Reasoning_V3: {models: Nemotron 3 Super Omni, <<: *nemotron_vl}
   NemotronHForCausalLM: {models: "Nemotron-H, Nemotron Nano 2, Nemotron 3", model_type: nemotron_h}
   NemotronHPuzzleForCausalLM: {models: Nemotron-H Puzzle, model_type: nemotron_h}
-  NemotronLabsDiffusionForCausalLM: {models: Nemotron Labs Diffusion, <<: *diffusion}
-  NemotronLabsDiffusionModel: {models: Nemotron Labs Diffusion, <<: *diffusion}
+  NemotronLabsDiffusionForCausalLM: {models: Nemotron Labs Diffusion, model_type: nemotron_labs_diffusion}
+  NemotronLabsDiffusionModel: {models: Nemotron Labs Diffusion, model_type: nemotron_labs_diffusion}
   NemotronParseForConditionalGeneration: {models: Nemotron Parse, model_type: nemotron_parse, like: mbart,
     <<: *encoder_decoder, encoder: null, decoder: {model_type: mbart}}
   NVLM_D: {models: NVLM-D, model_type: nvlm_d, <<: *intern}
@@ -428,13 +433,13 @@ architectures:
   Qwen2ForCausalLM: {models: "Qwen2, Qwen2.5, QwQ", model_type: qwen2}
   Qwen2MoeForCausalLM: {models: Qwen2 MoE, model_type: qwen2_moe}
   Qwen2VLForConditionalGeneration: {models: Qwen2-VL, model_type: qwen2_vl}
-  Qwen3_5ForCausalLM: {models: Qwen3.5, model_type: qwen3_5_text}
-  Qwen3_5ForConditionalGeneration: {models: Qwen3.5 with vision, model_type: qwen3_5}
+  Qwen3_5ForCausalLM: {models: Qwen3.5 without vision, model_type: qwen3_5_text}
+  Qwen3_5ForConditionalGeneration: {models: Qwen3.5, model_type: qwen3_5}
   Qwen3_5ForSlotDecision: {models: Qwen3.5 for slot decisions, model_type: qwen3_5,
     modeling_overrides: {attention: {full_attention: block_bidirectional, linear_attention: causal},
     readout: slot_lm, n_slots: 8}, vllm_refuses: true}
-  Qwen3_5MoeForCausalLM: {models: Qwen3.5 MoE, model_type: qwen3_5_moe_text}
-  Qwen3_5MoeForConditionalGeneration: {models: Qwen3.5 MoE with vision, model_type: qwen3_5_moe}
+  Qwen3_5MoeForCausalLM: {models: Qwen3.5 MoE without vision, model_type: qwen3_5_moe_text}
+  Qwen3_5MoeForConditionalGeneration: {models: Qwen3.5 MoE, model_type: qwen3_5_moe}
   Qwen3ASRForConditionalGeneration: {models: Qwen3-ASR, model_type: qwen3_asr, text_only: true}
   Qwen3ASRRealtimeGeneration: {models: Qwen3-ASR in real time, model_type: qwen3_asr, text_only: true}
   Qwen3ForCausalLM: {models: Qwen3, model_type: qwen3}
@@ -467,27 +472,29 @@ architectures:
   Step3p5ForCausalLM: {models: Step 3.5, model_type: step3p5, <<: [*step3p5, *mixed]}
   Step3p7ForConditionalGeneration: {models: Step 3.7, model_type: step3p7, text_only: true,
     text_config: {<<: [*step3p5, *mixed], architectures: [Step3p5ForCausalLM]}}
-  Step3TextForCausalLM: {models: Step3, model_type: step3_text, moe_layers_enum: "1",
-    tie_word_embeddings: false}
-  Step3VLForConditionalGeneration: {models: Step3 with vision, model_type: step3_vl,
-    text_config: {architectures: [Step3TextForCausalLM], moe_layers_enum: "1", tie_word_embeddings: false}}
+  Step3TextForCausalLM: {models: Step3, inside: Step3VLForConditionalGeneration, <<: *step3}
+  Step3VLForConditionalGeneration: {models: Step3 with vision, <<: *step3}
   Step5ForCausalLM: {models: Step5, model_type: step5, vllm_refuses: true, <<: *step5}
   Step5ForConditionalGeneration: {models: Step5 with vision, model_type: step5_vl, vllm_refuses: true,
-    text_config: {<<: *step5, architectures: [Step5ForCausalLM]}}
+    text_config: {<<: *step5, architectures: [Step5ForCausalLM]}, standalone: true}
   StepVLForConditionalGeneration: {models: Step3-VL, model_type: stepvl, like: llama, text_only: true,
     text_config: *qwen3}
   UltravoxModel: {models: Ultravox, model_type: ultravox, text_only: true, text_config: {model_type: llama,
-    architectures: [LlamaForCausalLM]}, vocab_size: 32000}
-  UnlimitedOCR2TextForCausalLM: {models: Unlimited-OCR 2, model_type: deepseek_v2, <<: *deepseek2,
-    kv_lora_rank: 0, unlimited_ocr2_attention_backend: triton,
-    sparse_attention_config: {sparse_index_dim: 128}}
+    architectures: [LlamaForCausalLM]}, vocab_size: 32000, standalone: true}
+  UnlimitedOCR2TextForCausalLM: {models: Unlimited-OCR 2, inside: UnlimitedOCRForCausalLM,
+    model_type: unlimited-ocr, vllm_refuses: true, text_only: true, language_config: {<<: *deepseek2,
+    num_hidden_layers: 2, kv_lora_rank: 0, qk_nope_head_dim: 0, qk_rope_head_dim: 0, v_head_dim: 0},
+    sparse_attention_config: {training_stage: dash, dash_stage0: head_cls, sparse_main_rope_mode: page2d,
+    sparse_rope_mode: page2d, sparse_rope_page_span: 0, use_sparse_attention: true,
+    image_bucket_constraint: true, dash_image_only: true, sparse_attention_freq: [1, 1], sparse_index_dim: 128,
+    dash_sigma: 1, dash_topk_blocks: 1, sparse_local_block: 1, sparse_block_size: 128}}
   UnlimitedOCRForCausalLM: {models: Unlimited-OCR, model_type: unlimited-ocr, <<: *deepseek_ocr}
   VaultGemmaForCausalLM: {models: VaultGemma, model_type: vaultgemma}
   VibeVoiceAsrForConditionalGeneration: {models: VibeVoice-ASR, model_type: vibevoice_asr, text_only: true}
   VoxtralForConditionalGeneration: {models: Voxtral, model_type: voxtral, text_only: true,
     audio_config: {downsample_factor: 4}}
-  VoxtralRealtimeGeneration: {models: Voxtral Realtime,
-    not_built: "Its audio encoder caches several entries per token, which the emulated GPU cannot check."}
+  VoxtralRealtimeGeneration: {models: Voxtral Realtime, model_type: voxtral_realtime, text_only: true,
+    audio_config: {downsample_factor: 4}, text_config: {architectures: [MistralForCausalLM]}}
   WhisperForConditionalGeneration: {models: Whisper, model_type: whisper, <<: *encoder_decoder}
   YoutuForCausalLM: {models: Youtu-LLM, model_type: youtu}
   Zamba2ForCausalLM: {models: Zamba2, model_type: zamba2, num_hidden_layers: 4, layers_block_type: [mamba,

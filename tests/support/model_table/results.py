@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 
-class NotProvenError(ValueError):
-    """akv neither serves an architecture correctly nor refuses it."""
+class LayoutCheckError(ValueError):
+    """An entry is wrong, or akv neither serves its architecture correctly nor refuses it."""
 
 
 @dataclass(frozen=True)
@@ -18,17 +18,19 @@ class Cache:
             Architectures with the same identity share a run.
         kinds: The kinds of layer, as the manual names them.
         window: The tokens that fill the longest window, up to a limit, or 0.
-        blocks: A sufficient size of the device's KV cache.
+        block_tokens: The tokens in the largest block, at the entry's first tensor parallel size.
+        blocks: The device blocks of one request of the maximum length. vLLM also reserves one block.
     """
 
     identity: str
     kinds: tuple[str, ...]
     window: int
+    block_tokens: int
     blocks: int
 
 
 @dataclass(frozen=True)
-class Proven:
+class LayoutChecked:
     """`run` names the architecture on which the KV groups were stored and restored."""
 
     kinds: tuple[str, ...]
@@ -46,4 +48,4 @@ class NotBuilt:
     reason: str
 
 
-Result = Proven | Refused | NotBuilt
+Result = LayoutChecked | Refused | NotBuilt

@@ -1,30 +1,33 @@
-"""Builds an architecture from vLLM's class, and describes its KV cache.
+"""Builds an architecture from vLLM's class, and describes its KV cache, and restores each of its layers.
 
-Each call of `survey` needs a process of its own.
+Each call of `survey` or `plan` needs a process of its own.
 """
 
 from __future__ import annotations
 
+import random
 from collections.abc import Mapping
 from pathlib import Path
+from unittest.mock import patch
 
 from akv_client.vllm.support import UnsupportedError
 from pydantic import ValidationError
 from vllm.config import VllmConfig
-from vllm.model_executor.models import registry
 from vllm.utils.math_utils import cdiv
 from vllm.v1.core import single_type_kv_cache_manager as managers
 from vllm.v1.kv_cache_interface import KVCacheConfig, KVCacheGroup, KVCacheSpec, MLAAttentionSpec
 
 from bench.vllm.emulated.engine import Engine
+from bench.vllm.emulated.layouts import VOCABULARY, Depth
 from bench.vllm.emulated.model import write_model
 from tests.support.model_table import stand_ins
 from tests.support.model_table.architectures import Architecture
-from tests.support.model_table.results import Cache, NotProvenError, Refused
+from tests.support.model_table.classes import check_class
+from tests.support.model_table.logs import read_chunk_tokens
+from tests.support.model_table.results import Cache, LayoutCheckError, Refused
 from tests.support.vllm_planner.plan import measure_chunks, plan_engine
 
 _NODE_RANKS = 8
-_REQUESTS = 3  # The device has blocks for this many requests of the maximum length.
 _MAX_WINDOW = 8192  # The prompts do not fill longer windows.
 _KINDS = {
     managers.FullAttentionManager: "full",
@@ -36,43 +39,52 @@ _KINDS = {
 }
 
 
-def generative_architectures() -> set[str]:
-    """Return the architectures of vLLM's registry, except for those that only pool or draft."""
-    others = (
-        registry._EMBEDDING_MODELS
-        | registry._LATE_INTERACTION_MODELS
-        | registry._REWARD_MODELS
-        | registry._TOKEN_CLASSIFICATION_MODELS
-        | registry._SEQUENCE_CLASSIFICATION_MODELS
-        | registry._SPECULATIVE_DECODING_MODELS
-        | registry._TRANSFORMERS_BACKEND_MODELS  # These classes are generic, and no checkpoint names them.
-    )
-    names = {name for name, (_, cls) in registry._VLLM_MODELS.items() if not cls.endswith("EmbeddingModel")}
-    return {*(names - others.keys()), *registry._TEXT_GENERATION_MODELS, *registry._MULTIMODAL_MODELS}
-
-
 def survey(
-    architecture: Architecture, connector: Mapping[str, object], directory: Path, bug: str | None
+    architecture: Architecture, connector: Mapping[str, object], log_file: Path, bug: str | None
 ) -> Cache | Refused:
-    """Plan the architecture's cache, and start an engine with the connector.
+    """Plan the architecture's cache, and restore a chunk of every layer of a deep model.
 
     Raises:
-        NotProvenError: Equal layers are not stored once, or vLLM was expected to refuse the engine.
+        WrongKvError: A request read a wrong byte.
+        LayoutCheckError: vLLM builds another class, equal layers are not stored once, the chunk is not
+            restored, or vLLM was expected to refuse the engine.
     """
-    stand_ins.install(architecture, bug)
-    write_model(directory, architecture.engine(1, 0, connector))
+    directory = log_file.with_suffix(".model")
     try:
-        cache = _describe_cache(architecture, directory)
-        Engine(architecture.engine(1, cache.blocks, connector), directory)
+        cache = plan(architecture, directory, bug)
+        # A buffer holds a chunk of every layer, so allocating the usual 16 would take most of this step.
+        with patch("akv_client.vllm.staging.host_buffers._MIN_BUFFERS", 2):
+            engine = Engine(architecture.engine(1, cache.blocks + 1, connector, Depth.DEEP), directory)
     except UnsupportedError as error:
         return Refused("akv", str(error))
+    except LayoutCheckError:
+        raise
     except (ValueError, AssertionError, NotImplementedError) as error:
         if architecture.vllm_refuses:
             return Refused("vLLM", _message(error))
         raise
     if architecture.vllm_refuses:
-        raise NotProvenError("vLLM accepts this architecture; remove `vllm_refuses` from its entry")
+        raise LayoutCheckError("vLLM accepts this architecture; remove `vllm_refuses` from its entry")
+    _restore_a_chunk(engine, read_chunk_tokens(log_file))
     return cache
+
+
+def plan(architecture: Architecture, directory: Path, bug: str | None) -> Cache:
+    """Plan the architecture's cache, without starting an engine. The errors are those of `survey`."""
+    stand_ins.install(architecture, bug)
+    write_model(directory, architecture.engine(1, 0, None, Depth.CONFIGURED))
+    check_class(architecture, directory)
+    return _describe_cache(architecture, directory)
+
+
+def _restore_a_chunk(engine: Engine, chunk_tokens: int) -> None:
+    """Store a prompt, erase the device, and let the next request check what the connector restores."""
+    prompt = random.Random(0).choices(range(VOCABULARY), k=chunk_tokens + 1)
+    engine.complete(prompt)
+    engine.sleep_and_wake()
+    hit = engine.complete(prompt).external_tokens
+    if hit != chunk_tokens:
+        raise LayoutCheckError(f"a deep model: akv restores {hit} tokens in chunks of {chunk_tokens}")
 
 
 def _message(error: Exception) -> str:
@@ -81,10 +93,7 @@ def _message(error: Exception) -> str:
 
 
 def _plan(architecture: Architecture, directory: Path, ranks: int) -> tuple[VllmConfig, KVCacheConfig]:
-    config, kv_config = plan_engine(architecture.engine_flags(ranks) | {"model": str(directory)})
-    if config.model_config.architecture != architecture.name:
-        raise NotProvenError(f"with this configuration, vLLM runs {config.model_config.architecture}")
-    return config, kv_config
+    return plan_engine(architecture.engine_flags(ranks) | {"model": str(directory)})
 
 
 def _describe_cache(architecture: Architecture, directory: Path) -> Cache:
@@ -96,7 +105,8 @@ def _describe_cache(architecture: Architecture, directory: Path) -> Cache:
         identity=repr([_identity(*each) for each in plans]),
         kinds=tuple(sorted({kind for group in groups for kind in _kinds(group)})),
         window=max(map(_window, groups)),
-        blocks=_REQUESTS * max(_request_blocks(*each) for each in plans),
+        block_tokens=max(group.block_size for group in plans[0][1].kv_cache_groups),
+        blocks=max(_request_blocks(*each) for each in plans),
     )
 
 
@@ -163,4 +173,4 @@ def _check_stored_once(config: VllmConfig, kv_config: KVCacheConfig) -> None:
         else:
             expected["prefix_bytes"] += block_bytes * stored["chunk_tokens"] // group.block_size
     if stored != expected:
-        raise NotProvenError(f"{_NODE_RANKS} ranks store {stored}, but their distinct KV is {expected}")
+        raise LayoutCheckError(f"{_NODE_RANKS} ranks store {stored}, but their distinct KV is {expected}")

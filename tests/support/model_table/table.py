@@ -1,53 +1,34 @@
-"""Renders the results as the table of the manual, and as the client's list of proven architectures."""
+"""Renders the results as the table of the manual."""
 
 from __future__ import annotations
 
-import textwrap
 from collections import Counter
 from collections.abc import Mapping
-from pathlib import Path
 
 from akv_client.compat.releases import newest_release, release_numbers
 
 from tests.support.model_table.architectures import Architecture
-from tests.support.model_table.results import NotBuilt, Proven, Refused, Result
+from tests.support.model_table.results import LayoutChecked, NotBuilt, Refused, Result
 from tests.support.paths import REPO_ROOT
 
 PAGE = REPO_ROOT / "docs/models.md"
-MODULE = REPO_ROOT / "integration/akv_client/vllm/proven_architectures.py"
 _MARKER = "<!-- `python -m tests.support.model_table` generates the rest of this page. -->\n"
 _RELEASE = release_numbers(newest_release("vLLM"))[1]
 _SUMMARY = """
-Of the {total} architectures of vLLM 0.{release}, **{proven} are proven** in {runs} runs,
+Of the {total} architectures of vLLM 0.{release}, **{checked} are layout checked** in {runs} runs,
 {refused} are refused, and {not_built} were not built.
 
 | Models | Architecture | Result | Details |
 | --- | --- | --- | --- |
 """
-_MODULE = '''"""The architectures that docs/models.md lists as proven.
-
-`python -m tests.support.model_table` generates this module.
-"""
-
-RELEASE = {release}
-"""The minor version of vLLM with which they were proven."""
-_NAMES = """
-{names}
-"""
-ARCHITECTURES = frozenset(_NAMES.split())
-'''
 
 
-def render(results: Mapping[Architecture, Result]) -> dict[Path, str]:
-    """Return the text of each generated file."""
+def render(results: Mapping[Architecture, Result]) -> str:
+    """Return the text of `PAGE`."""
     introduction, _ = PAGE.read_text().split(_MARKER)
     architectures = sorted(results, key=lambda each: (each.models.lower(), each.name))
     rows = "".join(_row(each, results[each]) for each in architectures)
-    proven = sorted(each.name for each, result in results.items() if isinstance(result, Proven))
-    return {
-        PAGE: introduction + _MARKER + _summary(list(results.values())) + rows,
-        MODULE: _MODULE.format(release=_RELEASE, names=textwrap.fill(" ".join(proven), width=110)),
-    }
+    return introduction + _MARKER + _summary(list(results.values())) + rows
 
 
 def _summary(results: list[Result]) -> str:
@@ -55,16 +36,16 @@ def _summary(results: list[Result]) -> str:
     return _SUMMARY.format(
         total=len(results),
         release=_RELEASE,
-        proven=counts[Proven],
-        runs=len({result.run for result in results if isinstance(result, Proven)}),
+        checked=counts[LayoutChecked],
+        runs=len({result.run for result in results if isinstance(result, LayoutChecked)}),
         refused=counts[Refused],
         not_built=counts[NotBuilt],
     )
 
 
 def _row(architecture: Architecture, result: Result) -> str:
-    if isinstance(result, Proven):
-        cells = ["Proven", _details(architecture, result)]
+    if isinstance(result, LayoutChecked):
+        cells = ["Layout checked", _details(architecture, result)]
     elif isinstance(result, Refused):
         cells = [f"Refused by {result.by}", result.reason]
     else:
@@ -72,10 +53,12 @@ def _row(architecture: Architecture, result: Result) -> str:
     return f"| {architecture.models} | `{architecture.name}` | {' | '.join(cells)} |\n"
 
 
-def _details(architecture: Architecture, result: Proven) -> str:
+def _details(architecture: Architecture, result: LayoutChecked) -> str:
     details = [f"KV: {', '.join(result.kinds)}"]
     if result.run != architecture.name:
         details.append(f"Shares the run of `{result.run}`")
+    if architecture.inside:
+        details.append(f"Built as a part of `{architecture.inside}`")
     if architecture.like:
         details.append(f"Defaults of `{architecture.like}`")
     if len(architecture.ranks) == 1:

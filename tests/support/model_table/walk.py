@@ -14,8 +14,15 @@ from typing import Generic, TypeVar
 
 from bench.vllm.server import ENGINE_PYTHON
 from tests.support.model_table.architectures import FILE, Architecture, read_architectures
-from tests.support.model_table.prover import Prover
-from tests.support.model_table.results import Cache, NotBuilt, NotProvenError, Proven, Refused, Result
+from tests.support.model_table.checker import Checker
+from tests.support.model_table.results import (
+    Cache,
+    LayoutChecked,
+    LayoutCheckError,
+    NotBuilt,
+    Refused,
+    Result,
+)
 from tests.support.paths import REPO_ROOT
 
 DIRECTORY = REPO_ROOT / "build/models"
@@ -25,32 +32,45 @@ _JOBS = 2  # The card must hold the blocks of all concurrent runs.
 _Outcome = TypeVar("_Outcome")
 
 
-def walk(prover: Prover) -> dict[Architecture, Result]:
+def walk(checker: Checker) -> dict[Architecture, Result]:
     """Return the result of each generative architecture of vLLM.
 
     Raises:
-        NotProvenError: Some architectures have no entry, cannot be built, or are not restored correctly.
+        LayoutCheckError: Some architectures have no entry, build the wrong class, cannot be built, or are
+            not restored correctly.
     """
     architectures = read_architectures()
-    check_complete(architectures, prover.generative_architectures())
+    check_complete(architectures, checker.generative_architectures())
+    check_inner_classes(architectures, checker.inner_architectures())
     saved = _prepare_directory()
     buildable = [each for each in architectures.values() if not each.not_built]
-    surveys, failures = _Step("build", prover.survey, saved).run_all(buildable)
+    surveys, failures = _Step("build", checker.survey, saved).run_all(buildable)
     caches = {each: survey for each, survey in surveys.items() if isinstance(survey, Cache)}
     runs = choose_runs(caches)
-    run = _Step("run", lambda each: prover.run(each, caches[each]), saved)
+    run = _Step("run", lambda each: checker.run(each, caches[each]), saved)
     failures += run.run_all(list(runs.values()))[1]
     if failures:
-        raise NotProvenError("\n".join([f"{len(failures)} failures; see {prover.directory}", *failures]))
+        raise LayoutCheckError("\n".join([f"{len(failures)} failures; see {checker.directory}", *failures]))
     return {each: _result(each, surveys.get(each), runs) for each in architectures.values()}
 
 
 def check_complete(listed: Iterable[str], registered: set[str]) -> None:
-    """Raise NotProvenError unless the architectures with an entry are exactly those of vLLM's registry."""
+    """Raise LayoutCheckError unless the architectures with an entry are exactly those of vLLM's registry."""
     missing = sorted(registered.difference(listed))
     unknown = sorted(set(listed) - registered)
     if missing or unknown:
-        raise NotProvenError(f"{FILE} differs from vLLM's registry: add {missing}, and remove {unknown}")
+        raise LayoutCheckError(f"{FILE} differs from vLLM's registry: add {missing}, and remove {unknown}")
+
+
+def check_inner_classes(architectures: Mapping[str, Architecture], inner: set[str]) -> None:
+    """Raise LayoutCheckError if an entry builds an inner class alone, unless it says that checkpoints do too.
+
+    vLLM configures and refuses a model by its outer class, so the inner class alone shows neither.
+    """
+    entries = (each for name, each in architectures.items() if name in inner)
+    alone = [each.name for each in entries if not (each.inside or each.standalone or each.not_built)]
+    if alone:
+        raise LayoutCheckError(f"vLLM builds {alone} inside other classes; add `inside` or `standalone`")
 
 
 def choose_runs(caches: Mapping[Architecture, Cache]) -> dict[str, Architecture]:
@@ -60,7 +80,7 @@ def choose_runs(caches: Mapping[Architecture, Cache]) -> dict[str, Architecture]
     """
 
     def preference(each: Architecture) -> tuple[bool, bool, int, str]:
-        return bool(each.like), each.text_only, -each.models.count(","), each.name
+        return bool(each.like), each.text_only or bool(each.inside), -each.models.count(","), each.name
 
     runs: dict[str, Architecture] = {}
     for each in sorted(caches, key=preference):
@@ -70,7 +90,7 @@ def choose_runs(caches: Mapping[Architecture, Cache]) -> dict[str, Architecture]
 
 def _result(each: Architecture, survey: Cache | Refused | None, runs: Mapping[str, Architecture]) -> Result:
     if isinstance(survey, Cache):
-        return Proven(survey.kinds, runs[survey.identity].name)
+        return LayoutChecked(survey.kinds, runs[survey.identity].name)
     return survey or NotBuilt(str(each.not_built))
 
 
@@ -80,7 +100,7 @@ def _prepare_directory() -> Path:
     files = [file for folder in _SOURCES for file in (REPO_ROOT / folder).glob("*.py")]
     files += [*(packages / "akv_client").rglob("*.py"), *packages.glob("*.dist-info/METADATA")]
     digest = hashlib.sha256()
-    for file in sorted(file for file in files if file.name != "proven_architectures.py"):
+    for file in sorted(files):
         digest.update(file.read_bytes())
     directory = DIRECTORY / "steps" / digest.hexdigest()
     if not directory.exists():

@@ -28,6 +28,13 @@ def plan(flags: dict[str, Any]) -> dict[str, int]:
     return measure_chunks(*plan_engine(flags))
 
 
+def create_arguments(flags: dict[str, Any]) -> EngineArgs:
+    """Return the arguments of an engine that needs no files but its `config.json`."""
+    return EngineArgs(
+        skip_tokenizer_init=True, enforce_eager=True, language_model_only=True, load_format="dummy", **flags
+    )
+
+
 def plan_engine(flags: dict[str, Any]) -> tuple[VllmConfig, KVCacheConfig]:
     """Return the configuration and the KV cache of an engine's first worker.
 
@@ -37,14 +44,7 @@ def plan_engine(flags: dict[str, Any]) -> tuple[VllmConfig, KVCacheConfig]:
     connector = KVTransferConfig(
         kv_connector="OffloadingConnector", kv_connector_module_path="akv_client.vllm", kv_role="kv_both"
     )
-    config = EngineArgs(
-        skip_tokenizer_init=True,
-        enforce_eager=True,
-        language_model_only=True,
-        load_format="dummy",
-        kv_transfer_config=connector,
-        **flags,
-    ).create_engine_config()
+    config = create_arguments(flags | {"kv_transfer_config": connector}).create_engine_config()
     with set_current_vllm_config(config):
         kv_config = _plan_cache(config)
         check_supported(config, kv_config)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -16,17 +15,19 @@ from akv_client.vllm.chunks.geometry import round_up
 from akv.cli.local import LocalCluster
 from bench.vllm.emulated.client import Emulator, temporary_emulator
 from bench.vllm.emulated.config import EngineConfig, Gpu
-from bench.vllm.emulated.layouts import VOCABULARY
+from bench.vllm.emulated.layouts import VOCABULARY, Depth
 from bench.vllm.server import connector_config
 from tests.support.engine_testbed import ALWAYS_LOAD, GATEWAY_SETTINGS
 from tests.support.model_table.architectures import Architecture
-from tests.support.model_table.results import Cache, NotProvenError, Refused
+from tests.support.model_table.logs import check_log, read_chunk_tokens
+from tests.support.model_table.results import Cache, LayoutCheckError, Refused
 
 if TYPE_CHECKING:
     from bench.vllm.emulated.engine import Engine
 
-_CARD_BYTES = 2 << 30
+_CARD_BYTES = 3 << 30
 _OPTIONS = ALWAYS_LOAD | {"staging_bytes": 32 << 20, "lookup_timeout": 30, "io_timeout": 60}
+_OWN_REQUESTS = 3  # The engine without a connector has blocks for this many requests of the maximum length.
 _REPLY_TOKENS = 40
 _BRANCH = "a branch"
 _NEXT_TURN = "a next turn"
@@ -78,12 +79,12 @@ def _check_hit(case: str, hit: int, own_hit: int, chunk_tokens: int) -> None:
     # A model with only recurrent layers has no prefix by which vLLM or akv could notice a branch.
     may_miss = case == _BRANCH and not own_hit
     if hit < max(chunk_tokens, own_hit - chunk_tokens + 1) and not may_miss:
-        raise NotProvenError(
+        raise LayoutCheckError(
             f"{case}: akv restores {hit} tokens in chunks of {chunk_tokens}, and vLLM's own hit is {own_hit}"
         )
 
 
-class Prover:
+class Checker:
     """Runs architectures on emulated GPUs. Several threads may use it for different architectures.
 
     Attributes:
@@ -99,39 +100,55 @@ class Prover:
         return self.directory / f"{architecture.name}.log"
 
     def generative_architectures(self) -> set[str]:
-        function = f"{__package__}.survey:generative_architectures"
-        return set(self._emulator.call(function, (), self.directory / "registry.log"))
+        return self._list_classes("generative_architectures")
+
+    def inner_architectures(self) -> set[str]:
+        return self._list_classes("inner_architectures")
+
+    def _list_classes(self, function: str) -> set[str]:
+        log_file = self.directory / "registry.log"
+        return set(self._emulator.call(f"{__package__}.classes:{function}", (), log_file))
 
     def survey(self, architecture: Architecture, bug: str | None = None) -> Cache | Refused:
-        """Build an architecture, and start an engine with it. See `survey.survey`."""
+        """Build an architecture, and restore a chunk of every layer. See `survey.survey`."""
         log_file = self.log_file(architecture)
         log_file.write_text("")
-        arguments = (self._complete(architecture), self._connector(), log_file.with_suffix(".model"), bug)
+        arguments = (self._complete(architecture), self._connector(), log_file, bug)
         result: Cache | Refused = self._emulator.call(f"{__package__}.survey:survey", arguments, log_file)
+        check_log(log_file)
         return result
 
-    def run(self, architecture: Architecture, cache: Cache, bug: str | None = None) -> None:
+    def plan(self, architecture: Architecture, bug: str | None = None) -> Cache:
+        """Build an architecture that akv accepts, and only describe its cache. See `survey.plan`."""
+        log_file = self.log_file(architecture)
+        arguments = (self._complete(architecture), log_file.with_suffix(".model"), bug)
+        cache: Cache = self._emulator.call(f"{__package__}.survey:plan", arguments, log_file)
+        return cache
+
+    def run(
+        self, architecture: Architecture, cache: Cache, bug: str | None = None, depth: Depth = Depth.SHALLOW
+    ) -> None:
         """Check the hits after a restart, at each tensor parallel size.
 
         Args:
             bug: A function of `tests.support.emulated_bugs` that each engine calls before it starts.
+            depth: The layers that the engines have.
 
         Raises:
             WrongKvError: A request read a wrong byte.
-            NotProvenError: A hit is too short, or the connector leaked blocks or logged an exception.
+            LayoutCheckError: A hit is too short, or the connector leaked blocks or logged an exception.
         """
         self.log_file(architecture).write_text("")
         completed = self._complete(architecture)
         for ranks in architecture.ranks:
-            config = completed.engine(ranks, cache.blocks, self._connector())
+            config = completed.engine(ranks, cache.blocks + 1, self._connector(), depth)
             self._restart(completed, config, cache.window, bug)
 
     def _restart(
         self, architecture: Architecture, config: EngineConfig, window: int, bug: str | None
     ) -> None:
         with self._engine(architecture, config, bug) as engine:
-            log = self.log_file(architecture).read_text()
-            chunk_tokens = int(re.findall(r"akv: chunks of (\d+) tokens", log)[-1])
+            chunk_tokens = read_chunk_tokens(self.log_file(architecture))
             prompts = _create_prompts(chunk_tokens, window)
             cases = prompts.store(engine)
         own_hits = self._own_hits(architecture, config, prompts)
@@ -141,13 +158,13 @@ class Prover:
                 hit = _saved_tokens(engine, prompt)
                 _check_hit(case, hit, own_hits[case], chunk_tokens)
             if leaks := engine.leaks():
-                raise NotProvenError(f"the idle engine still holds {leaks[:5]}")
+                raise LayoutCheckError(f"the idle engine still holds {leaks[:5]}")
 
     def _own_hits(
         self, architecture: Architecture, config: EngineConfig, prompts: _Prompts
     ) -> dict[str, int]:
         """Return the hits of an engine that has no connector, and is not restarted."""
-        alone = replace(config, connector=None, gpu=Gpu(checks=False))
+        alone = replace(config, blocks=_OWN_REQUESTS * config.blocks, connector=None, gpu=Gpu(checks=False))
         with self._engine(architecture, alone, bug=None) as engine:
             return {case: _saved_tokens(engine, prompt) for case, prompt in prompts.store(engine).items()}
 
@@ -157,8 +174,7 @@ class Prover:
         setup = f"{__package__}.stand_ins:install"
         with self._emulator.engine(config, log_file, setup, (architecture, bug)) as engine:
             yield engine
-        if re.search(r"akv:? .*failed$", log_file.read_text(), re.MULTILINE):
-            raise NotProvenError(f"the connector logged an exception in {log_file}")
+        check_log(log_file)
 
     def _complete(self, architecture: Architecture) -> Architecture:
         if not architecture.like:
@@ -173,11 +189,18 @@ class Prover:
 
 
 @contextmanager
-def start_prover(directory: Path) -> Iterator[Prover]:
-    """Start a card, a gateway and an emulator. `directory` receives the engines' logs."""
+def start_checker(directory: Path, file_bytes: int | None = None) -> Iterator[Checker]:
+    """Start a card, a gateway and an emulator.
+
+    Args:
+        directory: Receives the engines' logs.
+        file_bytes: Put the card into a file of this size, instead of a smaller card in memory.
+    """
     directory.mkdir(parents=True, exist_ok=True)
     with (
         temporary_emulator(real_models=True) as emulator,
-        LocalCluster(capacity=_CARD_BYTES, settings=GATEWAY_SETTINGS) as cluster,
+        LocalCluster(
+            capacity=file_bytes or _CARD_BYTES, persistent=bool(file_bytes), settings=GATEWAY_SETTINGS
+        ) as cluster,
     ):
-        yield Prover(emulator, cluster.gateway.socket, directory)
+        yield Checker(emulator, cluster.gateway.socket, directory)
