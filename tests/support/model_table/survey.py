@@ -28,6 +28,7 @@ from tests.support.model_table.results import Cache, LayoutCheckError, Refused
 from tests.support.vllm_planner.plan import measure_chunks, plan_engine
 
 _NODE_RANKS = 8
+_DEEP_REQUESTS = 4  # Repeated layers may form more KV groups, of which each needs blocks of its own.
 _MAX_WINDOW = 8192  # The prompts do not fill longer windows.
 _KINDS = {
     managers.FullAttentionManager: "full",
@@ -54,7 +55,9 @@ def survey(
         cache = plan(architecture, directory, bug)
         # A buffer holds a chunk of every layer, so allocating the usual 16 would take most of this step.
         with patch("akv_client.vllm.staging.host_buffers._MIN_BUFFERS", 2):
-            engine = Engine(architecture.engine(1, cache.blocks + 1, connector, Depth.DEEP), directory)
+            engine = Engine(
+                architecture.engine(1, _DEEP_REQUESTS * cache.blocks, connector, Depth.DEEP), directory
+            )
     except UnsupportedError as error:
         return Refused("akv", str(error))
     except LayoutCheckError:
