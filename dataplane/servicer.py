@@ -276,6 +276,7 @@ def _path_status(path: PathView) -> dataplane_pb2.PathStatus:
         address=path.address,
         state=path.state,
         in_use=path.in_use,
+        protection=path.protection,
         fault=path.fault,
         last_error=path.last_error,
         reconnects=path.reconnects,

@@ -58,6 +58,7 @@ class ServerOptions:
     Attributes:
         group: The gid that may use the sockets.
         card_addresses: The cards' listen addresses. The default depends on the mode.
+        allow_plain_tcp: The cards also accept other hosts that do not use TLS.
         drive_wait: Seconds that a card waits for a missing or failed drive before it drops the drive.
         unavailable_drives: The named drives that no card includes, each with the reason.
         dwpd: Drive writes per day that the drives are rated for.
@@ -69,6 +70,7 @@ class ServerOptions:
     group: int
     mode: Mode
     card_addresses: Sequence[CardAddress] = ()
+    allow_plain_tcp: bool = False
     drive_wait: int = DEFAULT_DRIVE_WAIT
     unavailable_drives: Mapping[Path, str] = field(default_factory=dict)
     dwpd: float = DEFAULT_DWPD
@@ -209,6 +211,8 @@ class Server:
             f"--index-memory={index_memory}",
             *self.clears.card_options,
         ]
+        if self.options.allow_plain_tcp:
+            options.append("--allow-plain-tcp")
         if self.budget.card_spare_memory is not None:
             memory = self._min_memory[spec] + index_memory + self.budget.card_spare_memory
             options.append(f"--memory-limit={memory}")

@@ -69,13 +69,14 @@ class SubsystemIdentity:
 class CardIdentifier:
     """Runner for `akv-nvme`. `timeout` is in seconds per call.
 
-    If `dhchap_secret_file` is set, the card must authenticate itself in the same way as to a gateway.
+    If `dhchap_secret_file` is set, the card must authenticate itself and use TLS as with a gateway.
     """
 
     command: Sequence[str] = ("akv-nvme",)
     timeout: float = 3.0
     dhchap_secret_file: Path | None = None
     dhchap_ctrl_secret_file: Path | None = None
+    allow_plain_tcp: bool = False
 
     async def identify(self, path: CardPath, nqn: str) -> SubsystemIdentity:
         """Identify the subsystem `nqn` at one address.
@@ -96,6 +97,8 @@ class CardIdentifier:
             arguments += ["--dhchap-ctrl-secret-file", str(self.dhchap_ctrl_secret_file)]
         if path.insecure_skip_verify:
             arguments.append("--insecure-skip-verify")
+        if self.allow_plain_tcp:
+            arguments.append("--allow-plain-tcp")
         try:
             command = [resolve_command(self.command[0]), *self.command[1:], *arguments]
             result = await run_bounded(command, 2 * self.timeout + START_SECONDS, MAX_OUTPUT_BYTES)

@@ -217,6 +217,9 @@ class ClusterSettings(Settings):
         "Hardware cards of this host that gateways use although they cannot prove their identity, for "
         "example `xdp0,xdp1`.",
     )
+    allow_plain_tcp: bool = _setting(
+        False, "Identify cards without TLS, unless a card requires it. Gateways have a setting of their own."
+    )
     card_check_seconds: float = _setting(
         60,
         "Register a new, running card unverified if it has not responded to Identify within this time.",
@@ -361,7 +364,9 @@ class ClusterSettings(Settings):
     def card_identifier(self) -> CardIdentifier:
         """Return an NVMe Identify client that authenticates with this host's DH-HMAC-CHAP secrets."""
         return CardIdentifier(
-            dhchap_secret_file=self.dhchap_secret_file, dhchap_ctrl_secret_file=self.dhchap_ctrl_secret_file
+            dhchap_secret_file=self.dhchap_secret_file,
+            dhchap_ctrl_secret_file=self.dhchap_ctrl_secret_file,
+            allow_plain_tcp=self.allow_plain_tcp,
         )
 
     def problems(self) -> Iterator[str]:

@@ -102,6 +102,10 @@ STATS_HELP = {
 _PATH_METRICS: dict[str, tuple[str, Callable[[dataplane_pb2.PathStatus], float]]] = {
     "up": ("1 if this address of the card is connected.", lambda path: path.state == "live"),
     "in_use": ("1 if the path is up and no other path is preferred.", lambda path: path.in_use),
+    "unencrypted": (
+        "1 if the path is up, and blocks leave the host on it without TLS.",
+        lambda path: path.protection == "none",
+    ),
     "reconnects_total": ("Reconnections of the path.", lambda path: path.reconnects),
     "read_bytes_total": ("Bytes received over the path.", lambda path: path.read_bytes),
     "written_bytes_total": ("Bytes sent over the path.", lambda path: path.written_bytes),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import time
+from collections.abc import Iterable
 from functools import partial
 
 import grpc
@@ -18,7 +19,7 @@ from controlplane.base.version import package_commit, package_version
 from controlplane.gateway.members import MembersError, MemberSource
 from controlplane.gateway.traffic import IdleDetector, Reading, SaturationDetector, TrafficSampler
 from controlplane.model.alarms import CONNECTION_LIMIT, INCOMPATIBLE_VERSION, SATURATED, SLOW
-from controlplane.model.namespaces import REPORT_SECONDS
+from controlplane.model.namespaces import MAX_UNENCRYPTED_PATHS, REPORT_SECONDS
 from controlplane.model.plan import GatewayPlan
 from controlplane.model.versions import MAX_REFUSAL_CHARS, MAX_REFUSALS
 
@@ -56,6 +57,11 @@ def lasting_fault(card: dataplane_pb2.CardStatus) -> str | None:
     return card.fault if card.fault and is_lasting else None
 
 
+def unencrypted_paths(cards: Iterable[dataplane_pb2.CardStatus]) -> list[str]:
+    """Return the addresses of the connected paths on which blocks leave the host without encryption."""
+    return sorted({path.address for card in cards for path in card.paths if path.protection == "none"})
+
+
 class ReportBuilder:
     """Turns dataplane status into reports. Moved blocks and failed copies count from a drain's start."""
 
@@ -73,6 +79,7 @@ class ReportBuilder:
             dataplane_version=cache_pb2.Version(release=status.version, commit=status.commit),
             refusals=_refusals(status),
             capacity=status.capacity,
+            unencrypted_paths=unencrypted_paths(status.cards)[:MAX_UNENCRYPTED_PATHS],
         )
         routable = {card.serial for card in plan.cards if card.reason is None} if plan else set()
         for card in status.cards:

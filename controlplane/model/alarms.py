@@ -22,6 +22,12 @@ NOT_REACHED_SINCE = "storage service is running, but no host has reached the car
 SATURATED = "saturated"
 SLOW = "slow"
 AUTH_FAILED = "auth-failed"
+TLS_FAILED = "tls-failed"
+TLS_REMEDY = (
+    "if the card's host runs an earlier release, or the card is hardware without TLS or has no secret, allow "
+    "plain TCP with --allow-plain-tcp or allow_plain_tcp (docs/deploy/security.md#allow-plain-tcp); "
+    "otherwise, find what alters the traffic to the card"
+)
 CONNECTION_LIMIT = "connection-limit"
 INCOMPATIBLE_VERSION = "incompatible-version"
 # Duration of the alarm for a rejected identity. The duration is twice an agent's longest retry interval, so

@@ -18,6 +18,8 @@ REPORT_TTL_SECONDS = 75
 # Time within which a new leader receives a report from every gateway, even if a gateway must first fail over
 # to another host.
 REPORT_WARMUP_SECONDS = 2 * REPORT_SECONDS
+# A report names only the first of a gateway's unencrypted paths, because a cluster may have thousands.
+MAX_UNENCRYPTED_PATHS = 8
 
 # The names of the dataplane's `CardFault` values. Any other name becomes "other", so that a gateway cannot
 # fill an alarm with arbitrary fault names.
@@ -25,7 +27,7 @@ CARD_FAULTS = frozenset((
     "slow", "command-errors", "corrupt-values", "wrong-length", "no-path", "path-removed",
     "unreachable", "hung", "reset", "closed", "refused", "connection-limit", "auth-failed", "terminated",
     "wrong-id", "wrong-digest", "protocol-error", "controller-fatal", "namespaces-changed", "wrong-serial",
-    "no-kv-namespace", "too-few-queues", "local-error", "saturated", "incompatible-version",
+    "no-kv-namespace", "too-few-queues", "local-error", "saturated", "incompatible-version", "tls-failed",
 ))  # fmt: skip
 
 NamespaceName = Annotated[str, AfterValidator(check_namespace_name)]
@@ -36,6 +38,7 @@ _Fault = Annotated[
     Field(pattern="^[a-z-]{1,32}$"),
     AfterValidator(lambda name: name if name in CARD_FAULTS else "other"),
 ]
+_PathAddress = Annotated[str, Field(pattern="^[!-~]{1,100}$")]
 _Serials = Annotated[tuple[_Serial, ...], Field(max_length=MAX_CARD_LIMIT)]
 _Count = Annotated[int, Field(ge=0, lt=2**48)]
 
@@ -70,6 +73,7 @@ class GatewayReport:
     announcements: Annotated[tuple[Announcement, ...], Field(max_length=MAX_PER_GATEWAY)]
     versions: GatewayVersions
     capacity: GatewayCapacity
+    unencrypted_paths: Annotated[tuple[_PathAddress, ...], Field(max_length=MAX_UNENCRYPTED_PATHS)]
 
     @property
     def serials(self) -> set[str]:

@@ -77,6 +77,7 @@ struct ServeArguments {
   std::vector<std::string> dhchap_secret_files;
   std::string dhchap_ctrl_secret_file;
   bool insecure_no_auth{false};
+  bool allow_plain_tcp{false};
 };
 
 void add_state_dir(CLI::App& command, std::string& state_dir) {
@@ -230,6 +231,8 @@ void add_authentication_options(CLI::App& serve, ServeArguments& arguments) {
       .add_flag("--insecure-no-auth", arguments.insecure_no_auth,
                 "Serve a non-loopback address without authentication")
       ->excludes(secret);
+  serve.add_flag("--allow-plain-tcp", arguments.allow_plain_tcp,
+                 "With a secret, also accept other hosts that do not use TLS");
 }
 
 void add_serve(CLI::App& app, ServeArguments& arguments) {
@@ -419,6 +422,7 @@ ServeOptions to_options(const ServeArguments& arguments) {
     card.secrets.hosts.push_back(akv::nvme::dhchap::Secret::load(path));
   if (!arguments.dhchap_ctrl_secret_file.empty())
     card.secrets.controller = akv::nvme::dhchap::Secret::load(arguments.dhchap_ctrl_secret_file);
+  card.allow_plain_tcp = arguments.allow_plain_tcp;
   card.require_digests = arguments.digests == "require";
   card.handshake_timeout = std::chrono::milliseconds(arguments.handshake_timeout_ms);
   card.stall_timeout = std::chrono::milliseconds(arguments.stall_timeout_ms);

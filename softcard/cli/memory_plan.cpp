@@ -4,6 +4,7 @@
 #include <stdexcept>
 #include <string>
 
+#include "nvme/tls_stream.hpp"
 #include "softcard/store/card_layout.hpp"
 #include "softcard/store/copy_reader.hpp"
 
@@ -95,9 +96,10 @@ MemoryPlan plan_memory(const CardConfig& card, const MemoryConditions& condition
 
   const auto for_connections = traffic - plan.buffer_bytes;
   const auto queue_bytes = conditions.rdma ? kRdmaQueueBytes : 2 * SocketShare::kMinBufferBytes;
-  const auto fitting = for_connections / (kConnectionStateBytes + queue_bytes);
+  const auto state_bytes = kConnectionStateBytes + (conditions.tls ? nvme::TlsStream::kStateBytes : 0);
+  const auto fitting = for_connections / (state_bytes + queue_bytes);
   plan.max_connections = static_cast<std::uint32_t>(std::min<std::uint64_t>(card.max_connections, fitting));
-  plan.process.socket_bytes = for_connections - plan.max_connections * kConnectionStateBytes;
+  plan.process.socket_bytes = for_connections - plan.max_connections * state_bytes;
   plan.process.heap_bytes = usable - page_cache - plan.process.socket_bytes - kProgramBytes;
   return plan;
 }

@@ -11,6 +11,7 @@ namespace akv::softcard {
 struct MemoryConditions {
   std::uint64_t limit{0};  // bytes
   bool rdma{false};
+  bool tls{false};  // other hosts can connect with TLS
   // A card file is on tmpfs, whose pages count towards the limit and cannot be dropped.
   bool file_in_memory{false};
 };

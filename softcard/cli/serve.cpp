@@ -60,6 +60,13 @@ bool uses_rdma(const ServeOptions& options) {
   return std::ranges::find(options.listen, Transport::rdma, &Address::transport) != options.listen.end();
 }
 
+bool uses_tls(const ServeOptions& options) {
+  return !options.card.secrets.hosts.empty() &&
+         std::ranges::any_of(options.listen, [](const Address& address) {
+           return address.transport() == Transport::tcp && !address.is_loopback();
+         });
+}
+
 bool is_on_tmpfs(const std::filesystem::path& file) {
   std::error_code ignored;  // any error is reported later, when the file is opened
   const auto status = std::filesystem::status(file, ignored);
@@ -70,9 +77,10 @@ bool is_on_tmpfs(const std::filesystem::path& file) {
 }
 
 // Lowers the card's key, buffer and connection limits so that the card fits into `limit` bytes.
-void fit_memory_limit(CardConfig& card, std::uint64_t limit, bool rdma) {
+void fit_memory_limit(CardConfig& card, std::uint64_t limit, bool rdma, bool tls) {
   const bool file_in_memory = std::ranges::any_of(card.files, is_on_tmpfs);
-  const auto plan = plan_memory(card, {.limit = limit, .rdma = rdma, .file_in_memory = file_in_memory});
+  const auto plan =
+      plan_memory(card, {.limit = limit, .rdma = rdma, .tls = tls, .file_in_memory = file_in_memory});
   log_event(Level::info, "memory_planned",
             {{"limit", limit},
              {"max_keys", plan.max_keys},
@@ -134,7 +142,8 @@ CardConfig fit_process_limits(const ServeOptions& options) {
   if (uses_rdma(options)) card.max_value_bytes = std::min(card.max_value_bytes, kMaxRdmaTransferBytes);
   card.max_local_readers = fit_local_readers(card);
   card.max_connections = fit_connection_limit(options);
-  if (options.memory_limit) fit_memory_limit(card, *options.memory_limit, uses_rdma(options));
+  if (options.memory_limit)
+    fit_memory_limit(card, *options.memory_limit, uses_rdma(options), uses_tls(options));
   return card;
 }
 

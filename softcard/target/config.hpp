@@ -65,8 +65,9 @@ struct CardConfig {
   // envelope.
   std::uint32_t in_capsule_bytes{std::uint32_t{260} << 10U};
   bool require_digests{false};
-  nvme::dhchap::ControllerSecrets secrets{};            // without host secrets, any host may connect
-  std::uint8_t rdma_descriptors{4};                     // host buffers per RDMA command (MSDBD)
+  nvme::dhchap::ControllerSecrets secrets{};  // without host secrets, any host may connect
+  bool allow_plain_tcp{false};                // with host secrets, other hosts may connect without TLS
+  std::uint8_t rdma_descriptors{4};           // host buffers per RDMA command (MSDBD)
   std::uint64_t buffer_bytes{std::uint64_t{1} << 30U};  // memory for all values in transit
   std::chrono::milliseconds handshake_timeout{5000};    // from accept to Connect and authentication
   std::chrono::milliseconds stall_timeout{30000};       // per PDU or MiB transferred

@@ -55,18 +55,6 @@ bool is_root_or_own_user(int socket) noexcept {
 
 }  // namespace
 
-// Tests the address by binding it, which succeeds only for a local address. With ip_nonlocal_bind every
-// address appears local, so a remote host is offered a Unix socket that it cannot reach.
-bool is_local_address(const sockaddr* address) noexcept {
-  sockaddr_in6 any_port{};
-  const socklen_t size = address->sa_family == AF_INET6 ? sizeof(sockaddr_in6) : sizeof(sockaddr_in);
-  std::memcpy(&any_port, address, size);
-  static_assert(offsetof(sockaddr_in6, sin6_port) == offsetof(sockaddr_in, sin_port));
-  any_port.sin6_port = 0;
-  const UniqueFd test_socket(::socket(address->sa_family, SOCK_DGRAM | SOCK_CLOEXEC, 0));
-  return test_socket && ::bind(test_socket.get(), reinterpret_cast<const sockaddr*>(&any_port), size) == 0;
-}
-
 nvme::Token random_token() noexcept {
   nvme::Token token;
   ::randombytes_buf(token.data(), token.size());

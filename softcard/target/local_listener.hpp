@@ -17,8 +17,6 @@ class Connection;
 class Lender;
 class Target;
 
-// Returns true if `address` belongs to this network namespace.
-[[nodiscard]] bool is_local_address(const sockaddr* address) noexcept;
 [[nodiscard]] nvme::Token random_token() noexcept;
 
 // Listens on a Unix socket, on the main thread. Any local user can connect, but must present the `host_proof`

@@ -110,7 +110,7 @@ void Target::accept(const sockaddr* from, const ConnectionFactory& create) noexc
     limit_handshakes();
     const auto [entry, is_new] = peers_.try_emplace(host_of(from), std::make_shared<Peer>());
     const auto peer = entry->second;
-    if (is_new && local_listener_) peer->is_local = is_local_address(from);
+    if (is_new) peer->is_local = is_local_address(from);
     const auto id = ++last_connection_;
     Connection& connection = *connections_.emplace(id, create(id, peer)).first->second;
     handshakes_.emplace(id, &connection);

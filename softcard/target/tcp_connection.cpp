@@ -6,9 +6,13 @@
 
 #include <algorithm>
 #include <array>
+#include <cerrno>
 #include <cstring>
 #include <new>
+#include <stdexcept>
+#include <string>
 #include <utility>
+#include <vector>
 
 #include "base/socket_options.hpp"
 #include "nvme/identify.hpp"
@@ -83,12 +87,68 @@ void TcpConnection::handle_events(std::uint32_t events) {
   flush();
 }
 
+// Runs the TLS handshake, if the host starts one. Returns true once the stream carries PDUs.
+bool TcpConnection::secure() {
+  if (target().config().secrets.hosts.empty()) return true;
+  paused_ = must_pause(/*resuming=*/false);
+  if (paused_) return false;
+  if (!tls_ && !start_tls_if_offered()) return false;
+  return !tls_ || continue_tls_handshake();
+}
+
+// Returns true once the first byte has shown whether the host uses TLS.
+bool TcpConnection::start_tls_if_offered() {
+  std::byte first{};
+  if (::recv(socket_.get(), &first, 1, MSG_PEEK | MSG_DONTWAIT) < 0 && errno == EAGAIN) return false;
+  if (first != nvme::TlsStream::kHandshakeRecord) return true;
+  const CardConfig& config = target().config();
+  try {
+    std::vector<nvme::ConfiguredPsk> psks(config.secrets.hosts.begin(), config.secrets.hosts.end());
+    tls_ = std::make_unique<nvme::TlsStream>(socket_.get(), socket_share_, std::move(psks), config.nqn);
+  } catch (const std::runtime_error& error) {
+    fail_tls(error.what());
+  }
+  return is_open();
+}
+
+// Returns true once the handshake has succeeded.
+bool TcpConnection::continue_tls_handshake() {
+  using Handshake = nvme::TlsStream::Handshake;
+  const auto started = Clock::now();
+  const Handshake result = tls_->handshake();
+  const std::chrono::nanoseconds time = Clock::now() - started;
+  // charge_handshake() also exempts the connection from further waits for the quota, which only a key
+  // exchange in progress deserves.
+  if (tls_->has_agreed_on_key()) {
+    charge_handshake(time);
+  } else {
+    peer().handshake_time.charge(static_cast<std::uint64_t>(time.count()));
+  }
+  if (result == Handshake::done || result == Handshake::waiting) return result == Handshake::done;
+  fail_tls(tls_->error());
+  return false;
+}
+
+void TcpConnection::fail_tls(const char* error) {
+  const std::string reason = std::string("TLS failed: ") + error;
+  target().count_authentication_failure(*this, reason);
+  close(reason);
+}
+
+bool TcpConnection::requires_tls() const noexcept {
+  const CardConfig& config = target().config();
+  return !config.secrets.hosts.empty() && !config.allow_plain_tcp && !peer().is_local;
+}
+
 void TcpConnection::receive() {
-  for (int reads = 0; reads < kReadsPerEvent && is_open() && !paused_; ++reads) {
-    const auto result = rx_.read(socket_.get());
+  carries_pdus_ = carries_pdus_ || secure();
+  if (!carries_pdus_) return;
+  for (int reads = 0; (reads < kReadsPerEvent || stream().has_input()) && is_open() && !paused_; ++reads) {
+    const auto result = rx_.read(stream());
     if (result == Receiver::Read::would_block) break;
     if (result == Receiver::Read::end) return close("closed by the host");
-    if (result == Receiver::Read::failed) return close("connection reset");
+    if (result == Receiver::Read::failed)
+      return tls_ && errno == EBADMSG ? fail_tls(tls_->error()) : close("connection reset");
     process();
     if (result == Receiver::Read::drained) break;
   }
@@ -98,20 +158,21 @@ void TcpConnection::receive() {
 void TcpConnection::flush() {
   if (phase() == Phase::terminating) paused_ = false;  // input must be drained
   while (phase() != Phase::closed) {
-    if (tx_.flush(socket_.get()) == TxQueue::Result::failed) return close("connection reset");
+    if (tx_.flush(stream()) == TxQueue::Result::failed) return close("connection reset");
     continue_responses();
     account();
     if (!paused_ || must_pause(/*resuming=*/true)) break;
     paused_ = false;
     process();  // already buffered commands will not trigger EPOLLIN
+    if (carries_pdus_ && stream().has_input()) receive();
     if (capsule_waits_) break;
   }
-  if (phase() == Phase::terminating && tx_.empty()) ::shutdown(socket_.get(), SHUT_WR);
+  if (phase() == Phase::terminating && !has_output()) ::shutdown(socket_.get(), SHUT_WR);
   if (phase() != Phase::closed) update_interest();
 }
 
 void TcpConnection::update_interest() {
-  const std::uint32_t wanted = (paused_ ? 0U : EPOLLIN) | (tx_.empty() ? 0U : EPOLLOUT);
+  const std::uint32_t wanted = (paused_ ? 0U : EPOLLIN) | (has_output() ? EPOLLOUT : 0U);
   if (wanted != interest_) reactor().modify(socket_.get(), wanted);
   interest_ = wanted;
 }
@@ -156,7 +217,7 @@ void TcpConnection::update_pdu_deadline(TimePoint now) {
 
 void TcpConnection::check_transport_deadlines(TimePoint now) {
   if (pdu_deadline_ && now > *pdu_deadline_) return close("timed out receiving a PDU");
-  if (tx_.empty()) {
+  if (!has_output()) {
     tx_deadline_.reset();
   } else if (!tx_deadline_ || tx_.sent() != tx_sent_) {
     tx_sent_ = tx_.sent();
@@ -168,7 +229,7 @@ void TcpConnection::check_transport_deadlines(TimePoint now) {
 
 // A paused connection does not read its socket, so missing input then does not count as waiting for the host.
 bool TcpConnection::waits_for_host() const noexcept {
-  return !tx_.empty() || (!paused_ && (rx_.expecting_data() || has_transfers()));
+  return has_output() || (!paused_ && (rx_.expecting_data() || has_transfers()));
 }
 
 std::uint64_t TcpConnection::moved_bytes() const noexcept {
@@ -236,6 +297,11 @@ void TcpConnection::initialize(const nvme::PduHeader& header) {
   const auto unsupported = [this](std::size_t offset) {
     terminate({nvme::FatalStatus::unsupported_parameter, static_cast<std::uint32_t>(offset)}, rx_.buffered());
   };
+  if (!tls_ && requires_tls()) {
+    target().count_authentication_failure(*this,
+                                          "the host does not use TLS, and --allow-plain-tcp is not set");
+    return terminate(nvme::kTlsRequired, rx_.buffered());
+  }
   if (request.pfv != 0) return unsupported(kPfvOffset);
   if (request.hpda > nvme::kPdaMax) {
     return terminate({nvme::FatalStatus::invalid_header_field, kHpdaOffset}, rx_.buffered());

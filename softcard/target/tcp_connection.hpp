@@ -3,12 +3,14 @@
 
 #include <cstdint>
 #include <list>
+#include <memory>
 #include <optional>
 #include <span>
 
 #include "base/process_memory.hpp"
 #include "base/unique_fd.hpp"
 #include "nvme/pdu.hpp"
+#include "nvme/tls_stream.hpp"
 #include "softcard/target/connection.hpp"
 #include "softcard/transport/receiver.hpp"
 #include "softcard/transport/tx_queue.hpp"
@@ -45,6 +47,11 @@ class TcpConnection final : public Connection, private FdHandler {
   void close_transport() noexcept override;
 
   void handle_events(std::uint32_t events);
+  [[nodiscard]] bool secure();
+  [[nodiscard]] bool start_tls_if_offered();
+  [[nodiscard]] bool continue_tls_handshake();
+  void fail_tls(const char* error);
+  [[nodiscard]] bool requires_tls() const noexcept;
   void receive();
   [[nodiscard]] bool must_pause(bool resuming);
   void process();
@@ -63,9 +70,13 @@ class TcpConnection final : public Connection, private FdHandler {
   void drain();
   void update_pdu_deadline(TimePoint now);
   void account() { set_transport_bytes(tx_.held() + request_.view().size()); }
+  [[nodiscard]] nvme::SocketStream stream() const noexcept { return {socket_.get(), tls_.get()}; }
+  [[nodiscard]] bool has_output() const noexcept { return !tx_.empty() || stream().has_output(); }
 
   UniqueFd socket_;
   SocketShare socket_share_;
+  std::unique_ptr<nvme::TlsStream> tls_;
+  bool carries_pdus_{false};  // the TLS handshake has finished, or the host does not use TLS
   std::uint32_t interest_{0};
   bool initialized_{false};  // ICReq has been received
   bool resets_{false};

@@ -16,7 +16,7 @@ constexpr std::size_t kChecksumChunkBytes = std::size_t{256} << 10U;
 
 }  // namespace
 
-Receiver::Read Receiver::read(int socket) noexcept {
+Receiver::Read Receiver::read(nvme::SocketStream stream) noexcept {
   if (begin_ == end_) {
     begin_ = end_ = 0;
   } else if (begin_ > 0) {
@@ -30,7 +30,7 @@ Receiver::Read Receiver::read(int socket) noexcept {
       iovec{destination_, direct},
       iovec{buffer_.data() + end_, direct == payload_left ? buffer_.size() - end_ : 0}};
   const auto wanted = vectors[0].iov_len + vectors[1].iov_len;
-  const auto bytes_read = ::readv(socket, vectors.data(), 2);
+  const auto bytes_read = stream.read(vectors);
   if (bytes_read == 0) return Read::end;
   if (bytes_read < 0) {
     const bool retry = errno == EAGAIN || errno == EWOULDBLOCK || errno == EINTR;

@@ -10,6 +10,7 @@
 
 #include "base/crc32c.hpp"
 #include "nvme/pdu.hpp"
+#include "nvme/tls_stream.hpp"
 
 namespace akv::softcard {
 
@@ -17,9 +18,9 @@ class Receiver {
  public:
   enum class Read : std::uint8_t { more, drained, would_block, end, failed };
 
-  // Issues one readv() covering the expected payload and then the header buffer. Returns `more` if the read
+  // Issues one read covering the expected payload and then the header buffer. Returns `more` if the read
   // filled the buffers, `drained` after a shorter read, and `end` at EOF.
-  [[nodiscard]] Read read(int socket) noexcept;
+  [[nodiscard]] Read read(nvme::SocketStream stream) noexcept;
 
   // Returns unconsumed bytes. Valid only while !expecting_data().
   [[nodiscard]] std::span<const std::byte> buffered() const noexcept {

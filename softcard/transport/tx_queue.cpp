@@ -1,6 +1,5 @@
 #include "softcard/transport/tx_queue.hpp"
 
-#include <sys/socket.h>
 #include <sys/uio.h>
 
 #include <algorithm>
@@ -28,8 +27,7 @@ class IovecBuilder {
     vectors_[count_++] = {const_cast<std::byte*>(buffer.data()), buffer.size()};
   }
   [[nodiscard]] bool full() const noexcept { return count_ + 3 > kVectors; }
-  [[nodiscard]] iovec* data() noexcept { return vectors_.data(); }
-  [[nodiscard]] std::size_t count() const noexcept { return count_; }
+  [[nodiscard]] std::span<const iovec> all() const noexcept { return std::span(vectors_).first(count_); }
 
  private:
   std::array<iovec, kVectors> vectors_;
@@ -50,7 +48,7 @@ void TxQueue::finish_push(Item& item, bool ddgst) noexcept {
   held_ += item.held();
 }
 
-TxQueue::Result TxQueue::flush(int socket) noexcept {
+TxQueue::Result TxQueue::flush(nvme::SocketStream stream) noexcept {
   std::size_t budget = kBytesPerFlush;
   while (!items_.empty() && budget > 0) {
     IovecBuilder vectors(head_sent_);
@@ -59,10 +57,7 @@ TxQueue::Result TxQueue::flush(int socket) noexcept {
       vectors.add(item->payload.bytes);
       vectors.add(std::span(item->digest).first(item->digest_bytes));
     }
-    msghdr message{};
-    message.msg_iov = vectors.data();
-    message.msg_iovlen = vectors.count();
-    const auto sent = ::sendmsg(socket, &message, MSG_NOSIGNAL | MSG_DONTWAIT);
+    const auto sent = stream.send(vectors.all());
     if (sent < 0) {
       if (errno == EINTR) continue;
       return errno == EAGAIN || errno == EWOULDBLOCK ? Result::blocked : Result::failed;
@@ -70,6 +65,7 @@ TxQueue::Result TxQueue::flush(int socket) noexcept {
     consume(static_cast<std::size_t>(sent));
     budget -= std::min(budget, static_cast<std::size_t>(sent));
   }
+  if (!stream.flush()) return errno == EAGAIN ? Result::blocked : Result::failed;
   return items_.empty() ? Result::done : Result::blocked;
 }
 

@@ -10,6 +10,7 @@
 
 #include "base/crc32c.hpp"
 #include "nvme/pdu.hpp"
+#include "nvme/tls_stream.hpp"
 #include "softcard/common/value.hpp"
 
 namespace akv::softcard {
@@ -30,7 +31,7 @@ class TxQueue {
 
   // Sends queued PDUs. Returns `blocked` if PDUs remain, because the socket is full or the call has reached
   // its byte limit. The limit keeps one connection from delaying the others.
-  [[nodiscard]] Result flush(int socket) noexcept;
+  [[nodiscard]] Result flush(nvme::SocketStream stream) noexcept;
 
   // Switches to SPDK's digest convention; see nvme::padded_data_digest().
   void pad_digests() noexcept { pad_digests_ = true; }

@@ -141,6 +141,15 @@ def serve(  # noqa: PLR0913
             help="For --peers: a private file with at least 32 random characters, equal on all servers.",
         ),
     ] = None,
+    allow_plain_tcp: Annotated[
+        bool,
+        typer.Option(
+            "--allow-plain-tcp",
+            envvar="AKV_CONFIG_ALLOW_PLAIN_TCP",
+            help="Exchange blocks with other hosts without TLS, unless they require it. For a trusted "
+            "network, a hardware card without TLS, or a rolling upgrade.",
+        ),
+    ] = False,
     no_drives: Annotated[
         bool, typer.Option("--no-drives", help="Use only the cards of --peers, or those of --config.")
     ] = False,
@@ -272,7 +281,13 @@ def serve(  # noqa: PLR0913
     exit_on_stop(EXIT_INTERRUPTED if validate_config or prepare or force else 0)
     paths = ServerPaths.inside(directory) if directory else default_paths()
     user = _user(user_name) if user_name else None
-    source = _settings_source(paths, config, metrics, workers, namespace_secrets)
+    given = {
+        "metrics": metrics,
+        "thread_pool_size": workers,
+        "namespace_secrets": str(namespace_secrets.absolute()) if namespace_secrets else None,
+        "allow_plain_tcp": allow_plain_tcp or None,
+    }
+    source = _settings_source(paths, config, given)
     peers = _peer_settings(peer_names or [], secret)
     if validate_config:
         refuse_typos(named_drives or [], paths.state)
@@ -292,6 +307,7 @@ def serve(  # noqa: PLR0913
             paths, chosen, ClusterHost.read(cluster_dir) if cluster_dir else None, peers, no_drives=no_drives
         ),
         card_addresses=list(dict.fromkeys(card_addresses or [])),
+        allow_plain_tcp=allow_plain_tcp or bool(chosen.get("allow_plain_tcp")),
         drive_wait=drive_wait,
         unavailable_drives=unavailable_drives(named_drives or []),
         dwpd=dwpd,
@@ -378,16 +394,9 @@ def _is_running(paths: ServerPaths) -> bool:
     return lock is None
 
 
-def _settings_source(
-    paths: ServerPaths, config: Path | None, metrics: str | None, workers: int | None, secrets: Path | None
-) -> SettingsSource:
-    settings = {
-        "metrics": metrics,
-        "thread_pool_size": workers,
-        "namespace_secrets": str(secrets.absolute()) if secrets else None,
-    }
+def _settings_source(paths: ServerPaths, config: Path | None, given: Mapping[str, object]) -> SettingsSource:
     default_config = SYSTEM_CONFIG if paths == SYSTEM_PATHS else None
-    return SettingsSource(config.absolute() if config else default_config, settings)
+    return SettingsSource(config.absolute() if config else default_config, given)
 
 
 def _peer_settings(lists: Sequence[str], secret: Path | None) -> PeerSettings | None:

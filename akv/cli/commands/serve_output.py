@@ -15,6 +15,7 @@ from akv.server.drive_plan import CARD_FILE, CardSpec
 from akv.server.errors import ServerError
 from akv.server.gateway import Gateway
 from akv.server.health.checks import check_socket
+from akv.server.health.encryption import check_encryption
 from akv.server.health.snapshot import Snapshot
 from akv.server.peers.joining import REPEAT_ADVICE
 from akv.server.peers.protocol import PEER_PORT
@@ -57,10 +58,7 @@ def announce(server: Server, snapshot: Snapshot) -> None:
         print(line)
         for drive in state.drives:
             print(f"  Drive: {drive.name}  {drive.text}")
-    if server.mode.peers:
-        last_port = max((int(card.addresses[0].trsvcid) for card in server.cards), default=None)
-        ports = f"ports {PEER_PORT}-{last_port}" if last_port else f"port {PEER_PORT}"
-        print(f"Peers:   {', '.join(server.mode.peers.names)} (they must reach this server's TCP {ports})")
+    _print_network(server, snapshot)
     if server.clears.given_up:
         print(f"Note:    {server.clears.given_up.text}; {REPEAT_ADVICE}")
     if server.endpoint.address:
@@ -76,6 +74,15 @@ def announce(server: Server, snapshot: Snapshot) -> None:
     else:
         print(_instructions(server, server.gateway))
     print("Ready.", flush=True)
+
+
+def _print_network(server: Server, snapshot: Snapshot) -> None:
+    if server.mode.peers:
+        last_port = max((int(card.addresses[0].trsvcid) for card in server.cards), default=None)
+        ports = f"ports {PEER_PORT}-{last_port}" if last_port else f"port {PEER_PORT}"
+        print(f"Peers:   {', '.join(server.mode.peers.names)} (they must reach this server's TCP {ports})")
+    for finding in check_encryption(server, snapshot):
+        print(f"Network: {finding.text}")
 
 
 def require_a_card(_server: Server, snapshot: Snapshot) -> None:

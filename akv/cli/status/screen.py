@@ -31,7 +31,7 @@ def status_text(status: Document) -> str:
         _traffic(status["traffic"]) if status["traffic"] else (),
         _cards(own_cards),
         _local_io(status["checks"]) if any(card["serving"] for card in own_cards) else (),
-        _peers(status["peers"], status["cards"]),
+        [*_peers(status["peers"], status["cards"]), *_network(status["checks"])],
         _attention(status),
     ]
     return "\n\n".join(filter(None, map("\n".join, sections)))
@@ -122,6 +122,10 @@ def _peers(peers: list[Document], cards: list[Document]) -> Iterator[str]:
         yield f"Peer {peer_text(peer)}: {text}"
     if len(peers) > _MAX_LISTED:
         yield f"{len(peers) - _MAX_LISTED} more peers are listed with --json."
+
+
+def _network(checks: list[Document]) -> Iterator[str]:
+    return (f"Network: {check['text']}" for check in checks if check["name"] == "encryption")
 
 
 def _attention(status: Document) -> list[str]:

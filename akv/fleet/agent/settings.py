@@ -91,6 +91,10 @@ class AgentConfig(ClusterClientSettings):
     dhchap_ctrl_secret_file: AbsolutePath | None = Field(
         default=None, description="Controller secret, for hardware cards that have their own secret."
     )
+    allow_plain_tcp: bool = Field(
+        default=False,
+        description="`doctor --node` connects to the cards without TLS, unless a card requires it.",
+    )
     cgroup_root: AbsolutePath | None = Field(
         default=None, description="Delegated cgroup v2 directory. Memory limits are not enforced without it."
     )
@@ -127,6 +131,7 @@ class AgentConfig(ClusterClientSettings):
         return CardIdentifier(
             dhchap_secret_file=Path(host) if host else None,
             dhchap_ctrl_secret_file=Path(controller) if controller else None,
+            allow_plain_tcp=self.allow_plain_tcp,
         )
 
     def probe_config(self) -> ProbeConfig:

@@ -12,6 +12,7 @@ from typing import Any
 from akv.server.components import Server
 from akv.server.gateway import Gateway
 from akv.server.health.alarms import LOG_REMEDY, list_alarms
+from akv.server.health.encryption import check_encryption
 from akv.server.health.local_io import check_local_reads, check_local_writes, worker_rate
 from akv.server.health.snapshot import Snapshot
 from akv.server.peers.clears import COMMON_CLEARS
@@ -44,6 +45,7 @@ def check_server(server: Server, gateway: Gateway, snapshot: Snapshot) -> list[F
     findings += _check_index(server, list(serving.values()))
     findings += check_local_reads(cards)
     findings += check_local_writes(cards)
+    findings += check_encryption(server, snapshot)
     findings += _check_speed(server, gateway, cards)
     findings.append(check_socket(Path(gateway.config.client_socket)))
     return findings

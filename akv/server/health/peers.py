@@ -9,7 +9,7 @@ from akv.server.peers.lookups import LATE_SECONDS
 from akv.server.peers.table import Peer
 from akv.v1.dataplane_pb2 import CardStatus
 from controlplane.base.nvme import MAX_CARD_LIMIT
-from controlplane.model.alarms import SLOW, Alarm
+from controlplane.model.alarms import AUTH_FAILED, SLOW, TLS_FAILED, TLS_REMEDY, Alarm
 
 _DUPLICATE_REMEDY = (
     "one server is a copy of the other; restart one of them with blank drives, and without its drives.json"
@@ -83,10 +83,16 @@ def _card_alarms(peer: Peer, connections: Sequence[CardStatus]) -> Iterator[Alar
     for card in cards:
         if card.fault and not card.active:
             text = f"the gateway cannot use the card of {host} at {card.path} ({card.fault})"
-            yield Alarm("warning", "card-unreachable", card.serial, text, _unreachable_remedy(peer))
+            yield Alarm("warning", "card-unreachable", card.serial, text, _unreachable_remedy(peer, card))
 
 
-def _unreachable_remedy(peer: Peer) -> str:
+def _unreachable_remedy(peer: Peer, connection: CardStatus) -> str:
+    if connection.fault == TLS_FAILED:
+        return TLS_REMEDY
+    if connection.fault == AUTH_FAILED:
+        return (
+            "check that no other process answers at the card's address, and that nothing alters the traffic"
+        )
     remedy = "run akv status on the peer; if the card is serving there, "
     if any(path.traddr == peer.address for card in peer.cards for path in card.paths):
         return remedy + "open the card's port"

@@ -272,12 +272,19 @@ class GatewayConfig(ClusterClientSettings):
     dhchap_secret_file: AbsolutePath | None = Field(
         default=None,
         description="File with the DH-HMAC-CHAP secret (`DHHC-1:...`) with which this gateway and the "
-        "cards authenticate each other. Reloaded when the file changes.",
+        "cards authenticate each other, and from which they derive the key for TLS. Reloaded when the file "
+        "changes.",
     )
     dhchap_ctrl_secret_file: AbsolutePath | None = Field(
         default=None,
         description="File with the DH-HMAC-CHAP controller secret, for hardware cards that authenticate "
         "themselves with a separate secret.",
+    )
+    allow_plain_tcp: bool = Field(
+        default=False,
+        description="Connect to cards without TLS, unless a card requires it. Anyone on the network path can "
+        "then read and forge blocks. For a trusted network, a hardware card without TLS, or a rolling "
+        "upgrade.",
     )
     port: Port | None = Field(
         default=None,

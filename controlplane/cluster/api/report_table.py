@@ -147,6 +147,7 @@ class ReportTable:
                 age_seconds=age,
                 late=age > REPORT_WARMUP_SECONDS,
                 capacity=pb.GatewayCapacity(**asdict(report.capacity)),
+                unencrypted_paths=report.unencrypted_paths,
                 control_version=pb.Version(**asdict(report.versions.control)),
                 dataplane_version=pb.Version(**asdict(report.versions.dataplane)),
             )
@@ -236,6 +237,7 @@ def _parse(request: pb.ReportGatewayRequest) -> GatewayReport:
         "copies_failed": request.progress.copies_failed,
         "idle": request.idle,
         "card_faults": dict(request.card_faults),
+        "unencrypted_paths": tuple(request.unencrypted_paths),
         "hostname": request.hostname,
         "clients": request.clients,
         "status_age_seconds": request.status_age_seconds,

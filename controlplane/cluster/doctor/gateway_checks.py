@@ -1,9 +1,9 @@
-"""The `doctor` check that compares a gateway's workers with the speed of its links or drives."""
+"""The `doctor` checks of the gateways' reports: their speed, and the encryption of their paths."""
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
 from akv.v1 import cache_pb2 as pb
@@ -13,6 +13,7 @@ from controlplane.cluster.doctor.findings import Finding, ok, warning
 _NAME = "gateway-speed"
 _MAX_FINDINGS = 8
 _MAX_NAMED_HOSTS = 3
+_MAX_NAMED_PATHS = 8
 
 
 def check_gateway_speed(
@@ -70,6 +71,29 @@ def _check(
     if capacity.cores < wanted:
         steps.append(f"let the gateway use {wanted} cores (its CPU limit, cpuset or core_list)")
     return warning(_NAME, text, ", and ".join(steps))
+
+
+def check_gateway_encryption(gateways: Iterable[pb.ConnectedGateway], *, allow_plain_tcp: bool) -> Finding:
+    """Report the paths that a cluster's gateways use without encryption, given this host's own setting."""
+    hosts: defaultdict[str, list[str]] = defaultdict(list)
+    for gateway in gateways:
+        for path in gateway.unencrypted_paths:
+            hosts[path].append(gateway.hostname)
+    unencrypted = (
+        ["whatever uses plain TCP, which this host allows (allow_plain_tcp)"] if allow_plain_tcp else []
+    )
+    unencrypted += (f"{path} from {_names(hosts[path])}" for path in sorted(hosts))
+    return encryption_finding(unencrypted)
+
+
+def encryption_finding(unencrypted: Sequence[str]) -> Finding:
+    """Summarize the descriptions of the unencrypted paths. The operator chose them, so the check passes."""
+    if not unencrypted:
+        return ok("encryption", "all blocks between hosts are encrypted with TLS")
+    text = "; ".join(unencrypted[:_MAX_NAMED_PATHS])
+    if len(unencrypted) > _MAX_NAMED_PATHS:
+        text += f"; and {len(unencrypted) - _MAX_NAMED_PATHS} more"
+    return ok("encryption", f"not encrypted: {text}")
 
 
 def _names(hosts: list[str]) -> str:

@@ -16,7 +16,7 @@ from controlplane.base.security.credentials import CredentialFiles
 from controlplane.base.security.exporter_tls import scraper_tls
 from controlplane.cluster.doctor.etcd_release import check_etcd_release
 from controlplane.cluster.doctor.findings import Finding, failed, ok, skipped, warning
-from controlplane.cluster.doctor.gateway_checks import check_gateway_speed
+from controlplane.cluster.doctor.gateway_checks import check_gateway_encryption, check_gateway_speed
 from controlplane.cluster.doctor.local_checks import (
     check_cards,
     check_disk,
@@ -90,7 +90,7 @@ class HostDoctor:
         findings += await self._check_cluster(via, join_token, cards, is_member=membership is not None)
         if membership is not None:
             findings += await self._alarms()
-            findings += await self._gateway_speed()
+            findings += await self._gateways()
         return pb.CheckHostResponse(host=settings.host, checks=map(_to_proto, findings))
 
     async def _first_responding(self, apis: list[str]) -> str:
@@ -120,12 +120,15 @@ class HostDoctor:
         own_member_is_down = alarm.name == "member-down" and alarm.subject == self._settings.host
         return alarm.severity == "critical" or own_member_is_down
 
-    async def _gateway_speed(self) -> list[Finding]:
+    async def _gateways(self) -> list[Finding]:
         try:
             traffic = await self._get_traffic()
         except RequestError:
             return []  # `_alarms` already reports that the gateways' reports are unavailable.
-        return check_gateway_speed(traffic.gateways)
+        encryption = check_gateway_encryption(
+            traffic.gateways, allow_plain_tcp=self._settings.allow_plain_tcp
+        )
+        return [*check_gateway_speed(traffic.gateways), encryption]
 
     async def _check_cluster(
         self, via: str, token: JoinToken | None, cards: list[ListedCard], *, is_member: bool

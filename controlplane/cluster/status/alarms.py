@@ -24,6 +24,8 @@ from controlplane.model.alarms import (
     NOT_REACHED_SINCE,
     SATURATED,
     SLOW,
+    TLS_FAILED,
+    TLS_REMEDY,
     Alarm,
 )
 from controlplane.model.card_check import CardCheck
@@ -212,6 +214,8 @@ def _unreachable_remedy(faults: Mapping[str, int]) -> str:
             "the secrets match, check that no other process answers at the card's address, or list a "
             "hardware card that cannot prove its identity in AWC_INSECURE_SKIP_VERIFY"
         )
+    if TLS_FAILED in faults:
+        return TLS_REMEDY
     if INCOMPATIBLE_VERSION in faults:
         return f"see the alarm {INCOMPATIBLE_VERSION}"
     if CONNECTION_LIMIT in faults:

@@ -7,6 +7,7 @@
 #include <array>
 #include <cerrno>
 #include <charconv>
+#include <cstddef>
 #include <cstdlib>
 #include <cstring>
 #include <memory>
@@ -159,6 +160,27 @@ std::string host_of(const sockaddr* address) {
     ::inet_ntop(AF_INET, &v4.sin_addr, text.data(), text.size());
   }
   return text.data();
+}
+
+// Connects a datagram socket to the address, which sends nothing. The address is local if the kernel routes
+// from the same address. Binding alone is no test, because ip_nonlocal_bind lets a socket bind any address.
+bool is_local_address(const sockaddr* address) noexcept {
+  const socklen_t size = address->sa_family == AF_INET6 ? sizeof(sockaddr_in6) : sizeof(sockaddr_in);
+  sockaddr_in6 source{};
+  std::memcpy(&source, address, size);
+  static_assert(offsetof(sockaddr_in6, sin6_port) == offsetof(sockaddr_in, sin_port));
+  source.sin6_port = 0;
+  auto* const from = reinterpret_cast<sockaddr*>(&source);
+  const UniqueFd probe(::socket(address->sa_family, SOCK_DGRAM | SOCK_CLOEXEC, 0));
+  if (!probe) return false;
+  // For a local IPv4 address, Linux may choose another address of the interface as the source. It refuses to
+  // route from a bound address that is not local.
+  if (address->sa_family == AF_INET || IN6_IS_ADDR_V4MAPPED(&source.sin6_addr))
+    return ::bind(probe.get(), from, size) == 0 && ::connect(probe.get(), address, size) == 0;
+  const in6_addr destination = source.sin6_addr;
+  socklen_t source_size = size;
+  return ::connect(probe.get(), address, size) == 0 && ::getsockname(probe.get(), from, &source_size) == 0 &&
+         IN6_ARE_ADDR_EQUAL(&source.sin6_addr, &destination);
 }
 
 UniqueFd listen_tcp(const Address& address, int backlog) {

@@ -62,6 +62,9 @@ class Address {
 // Returns the IP literal, without %scope, of an IPv4 or IPv6 socket address.
 [[nodiscard]] std::string host_of(const sockaddr* address);
 
+// Returns true if the IP address belongs to this network namespace, so that traffic to it stays on the host.
+[[nodiscard]] bool is_local_address(const sockaddr* address) noexcept;
+
 // Returns a non-blocking listening socket. Throws std::system_error.
 [[nodiscard]] UniqueFd listen_tcp(const Address& address, int backlog);
 

@@ -24,6 +24,8 @@ constexpr std::uint64_t kAmpleBufferBytes = std::uint64_t{8} << 20U;
 // Minimum buffer size, as a multiple of the TCP MSS. With a smaller buffer, the sender waits for delayed
 // acknowledgements. The minimum matters on loopback, where the MSS is 64 KiB.
 constexpr std::uint64_t kMinPacketsPerBuffer = 4;
+// A larger staging buffer saves no more time in system calls, and does not stay in the CPU's cache.
+constexpr std::uint64_t kMaxStagingBytes = std::uint64_t{256} << 10U;
 
 std::atomic<std::uint64_t> heap_limit{0};
 std::atomic<std::uint64_t> unchecked_bytes{0};
@@ -82,10 +84,21 @@ void SocketShare::apply(int socket) noexcept {
   const auto bytes = std::clamp(part, kMinBufferBytes, kAmpleBufferBytes);
   if (bytes == buffer_bytes_) return;
   buffer_bytes_ = bytes;
+  const auto for_kernel = has_staging_ ? std::max(bytes - staging_bytes(), kMinBufferBytes) : bytes;
   // The kernel doubles the requested size.
-  const auto requested = static_cast<int>(std::max(bytes, kMinPacketsPerBuffer * tcp_mss(socket)) / 2);
+  const auto requested = static_cast<int>(std::max(for_kernel, kMinPacketsPerBuffer * tcp_mss(socket)) / 2);
   ::setsockopt(socket, SOL_SOCKET, SO_SNDBUF, &requested, sizeof requested);
   ::setsockopt(socket, SOL_SOCKET, SO_RCVBUF, &requested, sizeof requested);
+}
+
+void SocketShare::reserve_staging(int socket) noexcept {
+  has_staging_ = true;
+  buffer_bytes_ = kAmpleBufferBytes;  // makes apply() divide a smaller share again
+  apply(socket);
+}
+
+std::size_t SocketShare::staging_bytes() const noexcept {
+  return std::min(buffer_bytes_ / 4, kMaxStagingBytes);
 }
 
 }  // namespace akv

@@ -2,6 +2,7 @@
 // after free(), and the kernel's socket buffers.
 #pragma once
 
+#include <cstddef>
 #include <cstdint>
 
 namespace akv {
@@ -36,9 +37,14 @@ class SocketShare {
 
   // Resizes the socket's buffers if its share has changed. Cheap enough to call for every event.
   void apply(int socket) noexcept;
+  // From now on, gives the kernel only what remains of the share after staging_bytes() in each direction.
+  void reserve_staging(int socket) noexcept;
+  // Returns the size of a buffer in this process for the socket's data: a multiple of 16 KiB.
+  [[nodiscard]] std::size_t staging_bytes() const noexcept;
 
  private:
   std::uint64_t buffer_bytes_;
+  bool has_staging_{false};
 };
 
 }  // namespace akv

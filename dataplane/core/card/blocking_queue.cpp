@@ -2,7 +2,9 @@
 
 #include <thread>
 
+#include "card/card_status.hpp"
 #include "nvme/status.hpp"
+#include "transport/tls_negotiation.hpp"
 
 namespace akv::card {
 namespace {
@@ -17,10 +19,9 @@ BlockingQueue::BlockingQueue(Reactor& reactor, const transport::QueuePairConfig&
     : reactor_(reactor),
       address_(config.address.text()),
       timeout_(config.connect_timeout),
-      queue_pair_(transport::make_queue_pair(reactor, config, *this)) {}
+      queue_pair_(transport::make_admin_queue_pair(transport::make_queue_pair, reactor, config, *this)) {}
 
 BlockingQueue::~BlockingQueue() {
-  listener_ = nullptr;
   reactor_.cancel(timer_);
   queue_pair_->close("done");
 }
@@ -42,11 +43,6 @@ transport::Response BlockingQueue::call(const transport::Command& command, const
   return response;
 }
 
-transport::QueuePair& BlockingQueue::attach(transport::QueuePairListener& listener) noexcept {
-  listener_ = &listener;
-  return *queue_pair_;
-}
-
 void BlockingQueue::restart_timer() {
   reactor_.cancel(timer_);
   timed_out_ = false;
@@ -64,9 +60,11 @@ void BlockingQueue::run_until(Done done) {
     throw Unreachable(address_ + ": timed out after " + std::to_string(timeout_.count()) + " ms");
   }
   if (done()) return;
-  if (close_cause_ == transport::DisconnectReason::auth_failed)
-    throw Refused(address_ + ": " + close_reason_);
-  throw Unreachable(close_reason_.starts_with(address_) ? close_reason_ : address_ + ": " + close_reason_);
+  const std::string message =
+      close_reason_.starts_with(address_) ? close_reason_ : address_ + ": " + close_reason_;
+  const CardFault fault = to_card_fault(*close_cause_);
+  if (fault == CardFault::auth_failed || fault == CardFault::tls_failed) throw Refused(message);
+  throw Unreachable(message);
 }
 
 transport::Response BlockingQueue::exchange(const transport::Command& command) {
@@ -79,15 +77,13 @@ transport::Response BlockingQueue::exchange(const transport::Command& command) {
   return *response_;
 }
 
-void BlockingQueue::on_response(std::uint32_t tag, const transport::Response& response) noexcept {
-  if (listener_ != nullptr) return listener_->on_response(tag, response);
+void BlockingQueue::on_response(std::uint32_t /*tag*/, const transport::Response& response) noexcept {
   response_ = response;
 }
 
 void BlockingQueue::on_closed(transport::DisconnectReason cause, const std::string& reason) noexcept {
   close_cause_ = cause;
   close_reason_ = reason;
-  if (listener_ != nullptr) listener_->on_closed(cause, reason);
 }
 
 }  // namespace akv::card

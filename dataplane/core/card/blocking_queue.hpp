@@ -1,4 +1,4 @@
-// Synchronous use of a queue pair, for command-line programs.
+// Synchronous use of an admin queue, for command-line programs.
 #pragma once
 
 #include <chrono>
@@ -38,10 +38,6 @@ class BlockingQueue final : private transport::QueuePairListener {
   // error message.
   transport::Response call(const transport::Command& command, const std::string& operation);
 
-  [[nodiscard]] DmaDomain* dma_domain() const noexcept { return queue_pair_->dma_domain(); }
-  // Switches to asynchronous use: further callbacks go to `listener`.
-  [[nodiscard]] transport::QueuePair& attach(transport::QueuePairListener& listener) noexcept;
-
  private:
   void restart_timer();
   [[nodiscard]] transport::Response exchange(const transport::Command& command);
@@ -54,7 +50,6 @@ class BlockingQueue final : private transport::QueuePairListener {
   Reactor& reactor_;
   const std::string address_;
   const std::chrono::milliseconds timeout_;
-  transport::QueuePairListener* listener_{nullptr};
   TimerId timer_{0};
   bool timed_out_{false};
   bool open_{false};

@@ -77,7 +77,8 @@ enum class CardFault : std::uint8_t {
   closed,
   refused,           // Connect or an admin command failed
   connection_limit,  // Connect failed with Controller Busy
-  auth_failed,       // DH-HMAC-CHAP failed, or the card requires a secret and none is set
+  auth_failed,       // the card has another secret, or requires a secret and none is set
+  tls_failed,        // the card has no TLS, or a TLS record was invalid
   terminated,        // the card sent C2HTermReq
   wrong_id,
   protocol_error,    // any other NVMe/TCP violation
@@ -93,13 +94,25 @@ enum class CardFault : std::uint8_t {
 // Returns the fault's name with hyphens, such as "command-errors", or "" for none.
 [[nodiscard]] std::string_view to_string(CardFault fault) noexcept;
 
+// What keeps a path's traffic from being read or altered on the network.
+enum class Protection : std::uint8_t {
+  unknown,  // the path is not live
+  tls,
+  same_host,  // the traffic does not leave the network namespace
+  none,
+};
+
+// Returns the name with hyphens, such as "same-host", or "" for unknown.
+[[nodiscard]] std::string_view to_string(Protection protection) noexcept;
+
 // Point-in-time status of one address of a card. Counters are cumulative since the path was listed.
 struct PathSnapshot {
   std::string address;  // such as "tcp://127.0.0.11:4420"
   CardState state{CardState::connecting};
-  CardFault fault{CardFault::none};               // cause of the outage
-  std::string last_error;                         // most recent connection failure; kept after a reconnect
-  bool in_use{false};                             // live, and no other live path is preferred
+  CardFault fault{CardFault::none};  // cause of the outage
+  std::string last_error;            // most recent connection failure; kept after a reconnect
+  bool in_use{false};                // live, and no other live path is preferred
+  Protection protection{Protection::unknown};
   std::optional<nvme::LocalReads> local_reads{};  // `on` only if every connected queue reports `on`
   std::uint64_t attempts{0};
   std::uint64_t reconnects{0};
@@ -228,6 +241,7 @@ struct NvmeCardConfig {
   // DH-HMAC-CHAP secrets in DHHC-1 format; empty for none. See transport::Authentication.
   SharedSecret dhchap_secret;
   std::string dhchap_ctrl_secret;
+  bool allow_plain_tcp{false};
   int fence{-1};  // write end of the fence pipe (see DriveReader); -1 disables local reads and writes
 };
 

@@ -58,6 +58,8 @@ std::string_view to_string(CardFault fault) noexcept {
       return "connection-limit";
     case CardFault::auth_failed:
       return "auth-failed";
+    case CardFault::tls_failed:
+      return "tls-failed";
     case CardFault::terminated:
       return "terminated";
     case CardFault::wrong_id:
@@ -80,6 +82,20 @@ std::string_view to_string(CardFault fault) noexcept {
       return "too-few-queues";
     case CardFault::local_error:
       return "local-error";
+  }
+  return "";
+}
+
+std::string_view to_string(Protection protection) noexcept {
+  switch (protection) {
+    case Protection::unknown:
+      return "";
+    case Protection::tls:
+      return "tls";
+    case Protection::same_host:
+      return "same-host";
+    case Protection::none:
+      return "none";
   }
   return "";
 }
@@ -125,7 +141,10 @@ CardFault to_card_fault(transport::DisconnectReason cause) noexcept {
     case DisconnectReason::connection_limit:
       return CardFault::connection_limit;
     case DisconnectReason::auth_failed:
+    case DisconnectReason::tls_required:
       return CardFault::auth_failed;
+    case DisconnectReason::tls_failed:
+      return CardFault::tls_failed;
     case DisconnectReason::local:
       return CardFault::local_error;
   }

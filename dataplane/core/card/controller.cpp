@@ -11,6 +11,7 @@
 #include "card/nvme_card.hpp"
 #include "card/nvme_path.hpp"
 #include "nvme/status.hpp"
+#include "transport/tls_negotiation.hpp"
 
 namespace akv::card {
 namespace {
@@ -31,6 +32,11 @@ std::string explain(CardFault fault, const std::string& reason) {
   return reason +
          "; the card is at its connection limit, and each gateway needs thread_pool_size + 1 connections "
          "per path: raise the limit (akv-softcard serve --max-connections) or lower thread_pool_size";
+}
+
+Protection protection_of(const transport::QueuePair& admin, const Address& address) noexcept {
+  if (admin.uses_tls()) return Protection::tls;
+  return is_local_address(address.get()) ? Protection::same_host : Protection::none;
 }
 
 }  // namespace
@@ -81,15 +87,14 @@ void Controller::connect() {
                                     .queues = static_cast<std::uint16_t>(card_.workers.size())});
   try {
     address_ = path_.address.address();
-    const transport::QueuePairFactory make = card_.queue_pair_factory();
-    admin_ = make(reactor_,
-                  {.address = *address_,
-                   .connect_timeout = config_.connect_timeout,
-                   .depth = kAdminDepth,
-                   .header_digest = config_.header_digest,
-                   .data_digest = config_.data_digest,
-                   .authentication = path_.authentication()},
-                  *this);
+    admin_ = transport::make_admin_queue_pair(card_.queue_pair_factory(), reactor_,
+                                              {.address = *address_,
+                                               .connect_timeout = config_.connect_timeout,
+                                               .depth = kAdminDepth,
+                                               .header_digest = config_.header_digest,
+                                               .data_digest = config_.data_digest,
+                                               .authentication = path_.authentication()},
+                                              *this);
   } catch (const std::invalid_argument& error) {
     return fail(CardFault::no_path, error.what());
   }
@@ -186,7 +191,8 @@ void Controller::open_queues() {
   std::optional<transport::AttachedController> attached;
   if (admin_->attached() != nullptr) attached = *admin_->attached();
   for (std::size_t worker = 0; worker < queues_requested_; ++worker) {
-    const QueueParams params{attempt_, static_cast<std::uint16_t>(worker + 1), info, *address_, attached};
+    const QueueParams params{
+        attempt_, static_cast<std::uint16_t>(worker + 1), info, *address_, admin_->uses_tls(), attached};
     path_.post(worker, [this, worker, params] { path_.queues[worker]->open(params); });
   }
 }
@@ -226,6 +232,7 @@ void Controller::go_live() {
   card_.used_bytes.store(bring_up_->info().used_bytes);
   card_.max_value_bytes.store(bring_up_->info().max_value_bytes);
   path_.probation_until.store(live_since_ + probation_.get());
+  path_.protection.store(protection_of(*admin_, *address_));
   path_.live_attempt.store(attempt_);
   card_.on_path_changed();
   if (std::exchange(was_live_, true)) path_.reconnects.add();

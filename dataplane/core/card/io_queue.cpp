@@ -29,7 +29,8 @@ transport::QueuePairConfig transport_config(const NvmePath& path, const QueuePar
           .sgl_support = params.info.sgl_support,
           .header_digest = config.header_digest,
           .data_digest = config.data_digest,
-          .authentication = path.authentication()};
+          .authentication = path.authentication(),
+          .tls = params.tls};
 }
 
 }  // namespace

@@ -32,6 +32,7 @@ struct QueueParams {
   std::uint16_t qid{1};
   ControllerInfo info;
   Address address;
+  bool tls{false};
   std::optional<transport::AttachedController> attached;
 };
 

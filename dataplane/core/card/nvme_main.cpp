@@ -1,5 +1,6 @@
 // akv-nvme: prints the Identify data of an NVMe-oF subsystem, and creates authentication secrets.
 #include <CLI/CLI.hpp>
+#include <array>
 #include <cstdio>
 #include <exception>
 #include <fstream>
@@ -12,6 +13,7 @@
 #include "nvme/connect.hpp"
 #include "nvme/dhchap_crypto.hpp"
 #include "nvme/smart_log.hpp"
+#include "nvme/tls_psk.hpp"
 #include "nvme/uuid.hpp"
 
 namespace {
@@ -32,6 +34,7 @@ struct Arguments {
   std::string dhchap_secret_file;
   std::string dhchap_ctrl_secret_file;
   bool insecure_skip_verify{false};
+  bool allow_plain_tcp{false};
   std::uint32_t timeout_ms{3000};
   bool json{false};
 };
@@ -88,13 +91,15 @@ std::string read_secret(const std::string& file) {
 }
 
 Subsystem identify_subsystem(const Arguments& arguments) {
-  akv::card::BringUp bring_up(to_identity(arguments),
-                              {.target = akv::card::BringUpConfig::Target::any_subsystem});
+  const akv::card::Identity identity = to_identity(arguments);
+  akv::card::BringUp bring_up(identity, {.target = akv::card::BringUpConfig::Target::any_subsystem});
   const akv::Address address(arguments.traddr, arguments.trsvcid, akv::parse_transport(arguments.transport));
   const akv::transport::Authentication authentication{
       .host_secret = read_secret(arguments.dhchap_secret_file),
       .ctrl_secret = read_secret(arguments.dhchap_ctrl_secret_file),
-      .insecure_skip_verify = arguments.insecure_skip_verify};
+      .insecure_skip_verify = arguments.insecure_skip_verify,
+      .allow_plain_tcp = arguments.allow_plain_tcp,
+      .psk_identity = {identity.host_nqn, identity.subsystem_nqn}};
   akv::Reactor reactor;
   akv::card::BlockingQueue admin(reactor, {.address = address,
                                            .connect_timeout = std::chrono::milliseconds(arguments.timeout_ms),
@@ -196,14 +201,20 @@ void add_identify_command(CLI::App& app, Arguments& arguments) {
       ->needs(secret);
   identify.add_flag("--insecure-skip-verify", arguments.insecure_skip_verify,
                     "Accept a card that does not prove its identity");
+  identify.add_flag("--allow-plain-tcp", arguments.allow_plain_tcp,
+                    "Use plain TCP unless the card requires TLS");
 }
 
 void add_key_commands(CLI::App& app, Arguments& arguments) {
   app.add_subcommand("gen-dhchap-key", "Print a DH-HMAC-CHAP secret in nvme-cli's format");
-  auto& derive =
-      *app.add_subcommand("derive-ctrl-key", "Print the controller secret that belongs to a host secret");
-  derive.add_option("--dhchap-secret-file", arguments.dhchap_secret_file, "File with the host's secret")
-      ->required();
+  const std::array derivations{
+      app.add_subcommand("derive-ctrl-key", "Print the controller secret that belongs to a host secret"),
+      app.add_subcommand("derive-tls-key",
+                         "Print the TLS key that belongs to a host secret, in nvme-cli's format")};
+  for (auto* const derive : derivations) {
+    derive->add_option("--dhchap-secret-file", arguments.dhchap_secret_file, "File with the host's secret")
+        ->required();
+  }
 }
 
 void run_command(const CLI::App& app, const Arguments& arguments) {
@@ -211,6 +222,8 @@ void run_command(const CLI::App& app, const Arguments& arguments) {
     std::cout << dhchap::Secret(dhchap::random_bytes(32)).text() << "\n";
   } else if (app.got_subcommand("derive-ctrl-key")) {
     std::cout << dhchap::Secret::load(arguments.dhchap_secret_file).derive_controller_secret().text() << "\n";
+  } else if (app.got_subcommand("derive-tls-key")) {
+    std::cout << akv::nvme::ConfiguredPsk(dhchap::Secret::load(arguments.dhchap_secret_file)).text() << "\n";
   } else {
     print(identify_subsystem(arguments), arguments.json);
   }

@@ -42,11 +42,14 @@ int NvmePath::rank(TimePoint now) const noexcept {
 transport::Authentication NvmePath::authentication() const {
   return {.host_secret = card.config->dhchap_secret.get(),
           .ctrl_secret = card.config->dhchap_ctrl_secret,
-          .insecure_skip_verify = address.insecure_skip_verify};
+          .insecure_skip_verify = address.insecure_skip_verify,
+          .allow_plain_tcp = card.config->allow_plain_tcp,
+          .psk_identity = {card.config->host_nqn, card.nqn}};
 }
 
 PathSnapshot NvmePath::snapshot() const {
   PathSnapshot snapshot = status.snapshot();
+  if (snapshot.state == CardState::live) snapshot.protection = protection.load();
   snapshot.reconnects = reconnects.get();
   for (const auto& queue : queues) {
     snapshot.bytes_in += queue->bytes_in();

@@ -52,6 +52,7 @@ class NvmePath : public std::enable_shared_from_this<NvmePath> {
   std::atomic<TimePoint> link_clear_at{};
   std::atomic<TimePoint> heard_at{};  // time of the last progress on any of the path's connections
   std::atomic<TimePoint> probation_until{};
+  std::atomic<Protection> protection{Protection::unknown};  // of the latest attempt that became live
   CardStatus status;
   Counter reconnects;  // written only by the controller
 

@@ -50,6 +50,7 @@ struct DataplaneConfig {
   // The DH-HMAC-CHAP secrets; see card::NvmeCardConfig.
   card::SharedSecret dhchap_secret{};
   std::string dhchap_ctrl_secret{};
+  bool allow_plain_tcp{false};
   ProcessMemoryLimits process_memory{};
   std::vector<std::string> own_cards{};  // serials; see UsableCards::local()
 };

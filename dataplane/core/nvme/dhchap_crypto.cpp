@@ -86,6 +86,15 @@ bool equal_in_constant_time(ByteView left, ByteView right) noexcept {
   return left.size() == right.size() && CRYPTO_memcmp(left.data(), right.data(), left.size()) == 0;
 }
 
+std::string encode_key(ByteView key) {
+  Bytes checked(key.begin(), key.end());
+  checked.resize(key.size() + kCrcBytes);
+  store_le(checked.data() + key.size(), crc32_gzip_refl(0, input(key), key.size()));
+  Bytes encoded(kMaxSecretText);
+  EVP_EncodeBlock(output(encoded), input(checked), static_cast<int>(checked.size()));
+  return reinterpret_cast<const char*>(encoded.data());
+}
+
 Secret::Secret(Bytes key, Hash transform) : key_(std::move(key)), transform_(transform) {
   if (key_.size() != 32 && key_.size() != 48 && key_.size() != 64)
     throw std::invalid_argument("the key has " + std::to_string(key_.size()) + " bytes, not 32, 48 or 64");
@@ -126,17 +135,16 @@ Secret Secret::load(const std::string& path) {
 }
 
 std::string Secret::text() const {
-  Bytes checked = key_;
-  checked.resize(key_.size() + kCrcBytes);
-  store_le(checked.data() + key_.size(), crc32_gzip_refl(0, input(key_), key_.size()));
-  Bytes encoded(kMaxSecretText);
-  EVP_EncodeBlock(output(encoded), input(checked), static_cast<int>(checked.size()));
-  return std::string(kSecretPrefix) + std::to_string(static_cast<int>(transform_)) + ":" +
-         reinterpret_cast<const char*>(encoded.data()) + ":";
+  return std::string(kSecretPrefix) + std::to_string(static_cast<int>(transform_)) + ":" + encode_key(key_) +
+         ":";
+}
+
+Bytes Secret::derive(std::string_view purpose) const {
+  return hmac(Hash::sha256, key_, as_byte_span(purpose));
 }
 
 Secret Secret::derive_controller_secret() const {
-  return Secret(hmac(Hash::sha256, key_, as_byte_span(std::string_view("akv controller secret"))));
+  return Secret(derive("akv controller secret"));
 }
 
 Bytes Secret::key_for(std::string_view nqn) const {

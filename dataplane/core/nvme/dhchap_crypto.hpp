@@ -27,6 +27,8 @@ enum class Group : std::uint8_t { none = 0, ffdhe2048, ffdhe3072, ffdhe4096, ffd
 [[nodiscard]] Bytes hmac(Hash hash, ByteView key, ByteView data);
 [[nodiscard]] Bytes random_bytes(std::size_t count);
 [[nodiscard]] bool equal_in_constant_time(ByteView left, ByteView right) noexcept;
+// Returns the base64 text of a key of at most 64 bytes, followed by its CRC-32.
+[[nodiscard]] std::string encode_key(ByteView key);
 
 // A secret in the representation that nvme-cli uses: "DHHC-1:<hash>:<base64 of key and CRC-32>:" (8.13.5.8).
 // Error messages never contain any part of the secret.
@@ -40,6 +42,8 @@ class Secret {
   [[nodiscard]] static Secret load(const std::string& path);
 
   [[nodiscard]] std::string text() const;
+  // Derives an independent key of 32 bytes for `purpose`.
+  [[nodiscard]] Bytes derive(std::string_view purpose) const;
   // Derives from this host secret the secret with which a controller proves its identity. Both sides can
   // compute the result, so mutual authentication needs no second file. Gateways and cards of all releases
   // must agree on the derivation.

@@ -92,6 +92,7 @@ DataplaneConfig to_config(const Settings& settings) {
   settings.read("max_value_size", config.limits.max_value);
   settings.read("thread_pool_size", config.workers);
   settings.read("busy_poll", config.busy_poll);
+  settings.read("allow_plain_tcp", config.allow_plain_tcp);
   settings.read("io_timeout_ms", config.limits.io_timeout);
   settings.read("io_timeout_strikes", config.io_timeout_strikes);
   settings.read("lookup_timeout_ms", config.limits.lookup_timeout);
@@ -255,6 +256,8 @@ void bind_card(nb::module_& module) {
       .def_prop_ro("fault", [](const PathSnapshot& path) { return std::string(to_string(path.fault)); })
       .def_ro("last_error", &PathSnapshot::last_error)
       .def_ro("in_use", &PathSnapshot::in_use)
+      .def_prop_ro("protection",
+                   [](const PathSnapshot& path) { return std::string(to_string(path.protection)); })
       .def_ro("reconnects", &PathSnapshot::reconnects)
       .def_ro("read_bytes", &PathSnapshot::bytes_in)
       .def_ro("written_bytes", &PathSnapshot::bytes_out);

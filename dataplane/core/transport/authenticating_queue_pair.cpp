@@ -50,6 +50,7 @@ class AuthenticatingQueuePair final : public QueuePair, private QueuePairListene
     return transport_->command_id(tag);
   }
   [[nodiscard]] LinkStats link_stats() const noexcept override { return transport_->link_stats(); }
+  [[nodiscard]] bool uses_tls() const noexcept override { return transport_->uses_tls(); }
   void flush() noexcept override { transport_->flush(); }
   void close(const std::string& reason) noexcept override { transport_->close(reason); }
 

@@ -10,13 +10,19 @@ namespace {
 std::shared_ptr<QueuePair> make_transport(Reactor& reactor, const QueuePairConfig& config,
                                           QueuePairListener& listener) {
   if (config.address.transport() == Transport::rdma) return make_rdma_queue_pair(reactor, config, listener);
+  std::optional<nvme::HostPsk> psk;
+  if (config.tls) {
+    const auto secret = nvme::dhchap::Secret::parse(config.authentication.host_secret);
+    psk = nvme::ConfiguredPsk(secret).for_host(config.authentication.psk_identity);
+  }
   return make_tcp_queue_pair(reactor,
                              {.address = config.address,
                               .connect_timeout = config.connect_timeout,
                               .depth = config.depth,
                               .in_capsule_bytes = config.in_capsule_bytes,
                               .header_digest = config.header_digest,
-                              .data_digest = config.data_digest},
+                              .data_digest = config.data_digest,
+                              .psk = psk},
                              listener);
 }
 

@@ -19,6 +19,7 @@
 #include "base/shared_location.hpp"
 #include "base/socket_options.hpp"
 #include "nvme/command.hpp"
+#include "nvme/tls_psk.hpp"
 #include "transport/iovec_list.hpp"
 #include "transport/transport_error.hpp"
 
@@ -32,11 +33,13 @@ enum class DigestPolicy : std::uint8_t {
   require,  // the connection fails unless the target enables it
 };
 
-// A host's DH-HMAC-CHAP settings for one target. Secrets are in DHHC-1 format.
+// A host's settings for DH-HMAC-CHAP and TLS with one target. Secrets are in DHHC-1 format.
 struct Authentication {
   std::string host_secret{};  // if empty, neither the host nor the target is authenticated
   std::string ctrl_secret{};  // optional; for targets that have their own controller secret
   bool insecure_skip_verify{false};
+  bool allow_plain_tcp{false};
+  nvme::PskIdentity psk_identity{};
 
   // Returns the secrets with which the target may prove its identity: the secret derived from `host_secret`,
   // and `ctrl_secret` if set. The result is empty if no proof is required. Throws std::invalid_argument if
@@ -56,6 +59,7 @@ struct QueuePairConfig {
   DigestPolicy header_digest{DigestPolicy::off};  // TCP only
   DigestPolicy data_digest{DigestPolicy::off};    // TCP only
   Authentication authentication{};
+  bool tls{false};  // TCP only; chosen by make_admin_queue_pair()
 };
 
 // The part of a Store's data that follows the value's prefix, if that part lies in shared memory.
@@ -136,6 +140,8 @@ class QueuePair {
   // on_open().
   [[nodiscard]] virtual DmaDomain* dma_domain() const noexcept { return nullptr; }
   [[nodiscard]] virtual LinkStats link_stats() const noexcept { return {}; }
+  // For an admin queue, returns true if the connection uses TLS. Valid after on_open().
+  [[nodiscard]] virtual bool uses_tls() const noexcept { return false; }
   // Returns the queue's ID if the driver has chosen it, or else nullopt. Valid after on_open().
   [[nodiscard]] virtual std::optional<std::uint16_t> driver_qid() const noexcept { return std::nullopt; }
   // Returns the CID of the outstanding command with this tag, for Abort. Returns nullopt if there is no such
@@ -156,7 +162,7 @@ class QueuePair {
 };
 
 // Creates a queue pair for the transport of config.address. It connects on start(). Throws
-// std::invalid_argument for a malformed DH-HMAC-CHAP secret.
+// std::invalid_argument for a malformed DH-HMAC-CHAP secret, or for NQNs that are too long for TLS.
 [[nodiscard]] std::shared_ptr<QueuePair> make_queue_pair(Reactor& reactor, const QueuePairConfig& config,
                                                          QueuePairListener& listener);
 

@@ -9,6 +9,7 @@
 #include <algorithm>
 #include <cerrno>
 #include <cstddef>
+#include <exception>
 
 #include "base/socket_options.hpp"
 #include "nvme/status.hpp"
@@ -20,6 +21,10 @@ using nvme::FatalStatus;
 
 constexpr std::uint32_t kMinLowWatermark = 64U << 10U;
 constexpr std::uint32_t kMaxLowWatermark = 128U << 10U;
+
+constexpr const char* kNoTlsAdvice =
+    "the card has no TLS, because it has no secret, belongs to an earlier release, or is a hardware card "
+    "without TLS; on a trusted network, set allow_plain_tcp";
 
 TransportError protocol_error(std::string reason, FatalStatus status, std::size_t info = 0,
                               DisconnectReason cause = DisconnectReason::protocol) {
@@ -79,8 +84,9 @@ void TcpQueuePair::start() {
 void TcpQueuePair::on_events(std::uint32_t events) noexcept {
   socket_share_.apply(socket_.get());
   if (state_ == State::connecting) return finish_connect();
+  if (state_ == State::securing) return continue_tls_handshake();
   if ((events & (EPOLLIN | EPOLLERR | EPOLLHUP)) != 0) {
-    if (const auto failure = receiver_.receive(socket_.get())) return fail(*failure);
+    if (const auto failure = receiver_.receive(stream())) return fail(*failure);
     if (state_ == State::open) update_low_watermark();
   }
   flush();
@@ -105,12 +111,31 @@ void TcpQueuePair::finish_connect() noexcept {
   socklen_t size = sizeof error;
   ::getsockopt(socket_.get(), SOL_SOCKET, SO_ERROR, &error, &size);
   if (error != 0) return disconnect(error_from_errno("connect to " + config_.address.text(), error));
-  state_ = State::initializing;
   reactor_.modify(socket_.get(), EPOLLIN);
-  send_ic_req();
+  if (!config_.psk) return send_ic_req();
+  try {
+    tls_ = std::make_unique<nvme::TlsStream>(socket_.get(), socket_share_, *config_.psk);
+  } catch (const std::exception& failure) {
+    return fail({failure.what(), std::nullopt, DisconnectReason::local});
+  }
+  state_ = State::securing;
+  continue_tls_handshake();
+}
+
+void TcpQueuePair::continue_tls_handshake() noexcept {
+  using Handshake = nvme::TlsStream::Handshake;
+  const Handshake result = tls_->handshake();
+  if (result == Handshake::done) return send_ic_req();
+  if (result == Handshake::waiting) return watch_writable(tls_->has_output());
+  const std::string failure = std::string("the TLS handshake failed (") + tls_->error() + "): ";
+  if (result == Handshake::wrong_key)
+    return fail(
+        {failure + "the card has another secret or NQN", std::nullopt, DisconnectReason::auth_failed});
+  fail({failure + kNoTlsAdvice, std::nullopt, DisconnectReason::tls_failed});
 }
 
 void TcpQueuePair::send_ic_req() noexcept {
+  state_ = State::initializing;
   nvme::IcReq request;
   request.hpda = config_.hpda;
   request.dgst = requested_digests(config_);
@@ -303,7 +328,7 @@ TcpQueuePair::MaybeError TcpQueuePair::on_c2h_data_end(const nvme::DataPdu& pdu,
 void TcpQueuePair::flush() noexcept {
   if (state_ != State::open && state_ != State::initializing) return;
   bool blocked = false;
-  const auto failure = sender_.flush(socket_.get(), blocked);
+  const auto failure = sender_.flush(stream(), blocked);
   if (failure) return fail(*failure);
   if (state_ != State::closed) watch_writable(blocked);
 }
@@ -317,7 +342,10 @@ void TcpQueuePair::watch_writable(bool writable) noexcept {
 void TcpQueuePair::fail(const TransportError& failure) noexcept {
   if (state_ == State::closed) return;
   if (failure.fatal && !sender_.mid_pdu()) send_term_req(*failure.fatal);
-  disconnect({config_.address.text() + ": " + failure.reason, std::nullopt, failure.cause});
+  std::string reason = failure.reason;
+  if (failure.cause == DisconnectReason::tls_failed && tls_ && state_ != State::securing)
+    reason = std::string("TLS failed (") + tls_->error() + "): something on the network alters the traffic";
+  disconnect({config_.address.text() + ": " + reason, std::nullopt, failure.cause});
 }
 
 // Sends H2CTermReq. A failure to send is ignored, because the connection closes either way.
@@ -332,8 +360,8 @@ void TcpQueuePair::send_term_req(const nvme::FatalError& error) noexcept {
   std::array<std::byte, sizeof request + nvme::kTermDataMax> bytes;
   nvme::write_wire(std::span(bytes), request);
   std::ranges::copy(header, bytes.begin() + sizeof request);
-  [[maybe_unused]] const auto sent =
-      ::send(socket_.get(), bytes.data(), request.common.plen, MSG_NOSIGNAL | MSG_DONTWAIT);
+  const iovec vector{bytes.data(), request.common.plen};
+  [[maybe_unused]] const auto sent = stream().send(std::span(&vector, 1));
 }
 
 void TcpQueuePair::close_socket() noexcept {

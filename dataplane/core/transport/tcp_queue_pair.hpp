@@ -12,6 +12,7 @@
 #include "base/process_memory.hpp"
 #include "base/reactor.hpp"
 #include "base/unique_fd.hpp"
+#include "nvme/tls_stream.hpp"
 #include "transport/queue_pair.hpp"
 #include "transport/tcp_receiver.hpp"
 #include "transport/tcp_request.hpp"
@@ -21,7 +22,7 @@ namespace akv::transport {
 
 struct TcpQueuePairConfig {
   Address address;
-  std::chrono::milliseconds connect_timeout{3000};  // TCP connect and ICReq/ICResp together
+  std::chrono::milliseconds connect_timeout{3000};  // TCP connect, TLS handshake and ICReq/ICResp together
   std::uint32_t depth{32};                          // commands outstanding, 1..1023
   std::uint32_t in_capsule_bytes{0};                // the target's in-capsule data limit, from IOCCSZ
   // Size limit for in-capsule data and, unless data digests are on, for the data of each H2CData PDU. The
@@ -31,6 +32,7 @@ struct TcpQueuePairConfig {
   DigestPolicy data_digest{DigestPolicy::off};
   std::uint8_t hpda{0};
   std::uint32_t max_r2ts{R2tQueue::kCapacity};  // outstanding R2Ts per command (MAXR2T + 1), 1..4
+  std::optional<nvme::HostPsk> psk{};           // if set, the connection uses TLS
 };
 
 class TcpQueuePair final : public QueuePair, private FdHandler, private PduHandler, private SendListener {
@@ -49,15 +51,17 @@ class TcpQueuePair final : public QueuePair, private FdHandler, private PduHandl
   }
   [[nodiscard]] std::optional<std::uint16_t> command_id(std::uint32_t tag) const noexcept override;
   [[nodiscard]] LinkStats link_stats() const noexcept override { return tcp_link_stats(socket_.get()); }
+  [[nodiscard]] bool uses_tls() const noexcept override { return config_.psk.has_value(); }
   void flush() noexcept override;
   void close(const std::string& reason) noexcept override;
 
  private:
-  enum class State : std::uint8_t { idle, connecting, initializing, open, closed };
+  enum class State : std::uint8_t { idle, connecting, securing, initializing, open, closed };
   using MaybeError = std::optional<TransportError>;
 
   void on_events(std::uint32_t events) noexcept override;
   void finish_connect() noexcept;
+  void continue_tls_handshake() noexcept;
   void send_ic_req() noexcept;
   MaybeError on_ic_resp(const nvme::IcResp& response) override;
   MaybeError on_response(const nvme::Cqe& cqe) override;
@@ -78,6 +82,7 @@ class TcpQueuePair final : public QueuePair, private FdHandler, private PduHandl
   void set_low_watermark(std::uint32_t bytes) noexcept;
   void update_low_watermark() noexcept;
   void close_socket() noexcept;
+  [[nodiscard]] nvme::SocketStream stream() const noexcept { return {socket_.get(), tls_.get()}; }
 
   Reactor& reactor_;
   const TcpQueuePairConfig config_;
@@ -85,6 +90,7 @@ class TcpQueuePair final : public QueuePair, private FdHandler, private PduHandl
   State state_{State::idle};
   UniqueFd socket_;
   SocketShare socket_share_;
+  std::unique_ptr<nvme::TlsStream> tls_;
   TimerId connect_timer_{0};
   bool watching_writable_{false};
   std::uint32_t low_watermark_{1};  // current SO_RCVLOWAT

@@ -92,15 +92,15 @@ std::size_t TcpReceiver::gather(std::span<iovec> out) noexcept {
   return count;
 }
 
-std::optional<TransportError> TcpReceiver::receive(int fd) {
+std::optional<TransportError> TcpReceiver::receive(nvme::SocketStream stream) {
   int efault_retries = 0;
-  for (int reads = 0; reads < kReadsPerCall && !stopped_; ++reads) {
+  for (int reads = 0; (reads < kReadsPerCall || stream.has_input()) && !stopped_; ++reads) {
     std::array<iovec, kMaxVectors + 1> vectors;
     const std::size_t count = gather(vectors);
     std::size_t space = 0;
     for (const iovec& vector : std::span(vectors).first(count))
       space += vector.iov_len;
-    const ssize_t bytes_read = ::readv(fd, vectors.data(), static_cast<int>(count));
+    const ssize_t bytes_read = stream.read(std::span(vectors).first(count));
     if (bytes_read == 0)
       return TransportError{"the target closed the connection", {}, DisconnectReason::closed};
     if (bytes_read < 0) {
@@ -188,6 +188,10 @@ std::optional<TransportError> TcpReceiver::parse_header(bool& need_more) {
 TransportError TcpReceiver::termination_error(const nvme::TermReq& request) const {
   const auto status = static_cast<nvme::FatalStatus>(request.fes);
   std::string text = "the target terminated the connection: " + std::string(to_string(status));
+  if (!initialized_ && status == nvme::kTlsRequired.status && request.fei() == nvme::kTlsRequired.info) {
+    return {
+        "the card requires TLS; configure its DH-HMAC-CHAP secret file", {}, DisconnectReason::tls_required};
+  }
   if (!initialized_ && request.fei() == offsetof(nvme::IcReq, dgst)) {
     text += "; it does not support the requested header and data digests";
   }

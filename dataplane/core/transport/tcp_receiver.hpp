@@ -9,6 +9,7 @@
 
 #include "base/crc32c.hpp"
 #include "nvme/pdu.hpp"
+#include "nvme/tls_stream.hpp"
 #include "transport/iovec_list.hpp"
 #include "transport/transport_error.hpp"
 
@@ -49,7 +50,7 @@ class TcpReceiver {
   void stop() noexcept { stopped_ = true; }
 
   // Reads available data. The number of reads is limited for fairness to other sockets.
-  [[nodiscard]] std::optional<TransportError> receive(int fd);
+  [[nodiscard]] std::optional<TransportError> receive(nvme::SocketStream stream);
 
   [[nodiscard]] std::uint32_t payload_remaining() const noexcept {
     return state_ == State::payload ? remaining_ : 0;

@@ -1,7 +1,5 @@
 #include "transport/tcp_sender.hpp"
 
-#include <sys/socket.h>
-
 #include <algorithm>
 #include <cerrno>
 #include <system_error>
@@ -94,16 +92,13 @@ void TcpSender::advance(std::size_t bytes) noexcept {
   }
 }
 
-std::optional<TransportError> TcpSender::flush(int fd, bool& blocked) noexcept {
+std::optional<TransportError> TcpSender::flush(nvme::SocketStream stream, bool& blocked) noexcept {
   blocked = false;
   int efault_retries = 0;
   while (count_ > 0) {
     Batch batch;
     gather(batch);
-    msghdr message{};
-    message.msg_iov = batch.vectors.data();
-    message.msg_iovlen = batch.count;
-    const ssize_t sent = batch.bytes == 0 ? 0 : ::sendmsg(fd, &message, MSG_NOSIGNAL | MSG_DONTWAIT);
+    const ssize_t sent = batch.bytes == 0 ? 0 : stream.send(std::span(batch.vectors).first(batch.count));
     if (sent < 0) {
       if (errno == EINTR) continue;
       // EFAULT means that a client truncated its shared-memory region. touch_pages() has the region replaced
@@ -120,7 +115,10 @@ std::optional<TransportError> TcpSender::flush(int fd, bool& blocked) noexcept {
     blocked = static_cast<std::size_t>(sent) < batch.bytes && count_ > 0;
     if (blocked) return std::nullopt;
   }
-  return std::nullopt;
+  if (stream.flush()) return std::nullopt;
+  blocked = errno == EAGAIN;
+  if (blocked) return std::nullopt;
+  return error_from_errno("send", errno);
 }
 
 }  // namespace akv::transport

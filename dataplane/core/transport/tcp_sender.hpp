@@ -9,6 +9,7 @@
 #include <vector>
 
 #include "nvme/pdu.hpp"
+#include "nvme/tls_stream.hpp"
 #include "transport/iovec_list.hpp"
 #include "transport/tcp_receiver.hpp"
 
@@ -71,7 +72,7 @@ class TcpSender {
   [[nodiscard]] bool mid_pdu() const noexcept { return count_ > 0 && front().sent > 0; }
 
   // Sends until the queue is empty, or sets `blocked` if the socket fills up first.
-  [[nodiscard]] std::optional<TransportError> flush(int fd, bool& blocked) noexcept;
+  [[nodiscard]] std::optional<TransportError> flush(nvme::SocketStream stream, bool& blocked) noexcept;
 
  private:
   struct Batch {

@@ -18,6 +18,8 @@ DisconnectReason classify_error(int error) noexcept {
     case ENETUNREACH:
     case ETIMEDOUT:
       return DisconnectReason::unreachable;
+    case EBADMSG:  // from nvme::TlsStream
+      return DisconnectReason::tls_failed;
     default:
       return DisconnectReason::local;
   }

@@ -22,7 +22,9 @@ enum class DisconnectReason : std::uint8_t {
   terminated,        // the target sent C2HTermReq
   refused,           // the target rejected the connection
   connection_limit,  // the target rejected the connection with Controller Busy
-  auth_failed,       // DH-HMAC-CHAP failed
+  auth_failed,       // DH-HMAC-CHAP failed, or the target has another key for TLS
+  tls_required,      // a software card refused plain TCP
+  tls_failed,        // the target has no TLS, or a TLS record was invalid
   local,             // a system call failed on this host
 };
 

@@ -11,7 +11,7 @@ namespace akv::card::spdk {
 
 AdminQueue::AdminQueue(Reactor& reactor, Target target, bool busy_poll,
                        transport::QueuePairListener& listener)
-    : listener_(listener), busy_poll_(busy_poll) {
+    : listener_(listener), busy_poll_(busy_poll), uses_tls_(target.options.tls_psk != nullptr) {
   Attachment::Events events{
       .attached = [this](std::uint64_t cap, std::uint16_t queues) { on_attached(cap, queues); },
       .failed = [this](const transport::TransportError& error) { disconnect(error); }};

@@ -28,6 +28,7 @@ class AdminQueue final : public transport::QueuePair {
   [[nodiscard]] const transport::AttachedController* attached() const noexcept override {
     return &controller_;
   }
+  [[nodiscard]] bool uses_tls() const noexcept override { return uses_tls_; }
   void flush() noexcept override {}  // submit() wakes the controller's thread
   void close(const std::string& reason) noexcept override;
 
@@ -37,6 +38,7 @@ class AdminQueue final : public transport::QueuePair {
 
   transport::QueuePairListener& listener_;
   const bool busy_poll_;
+  const bool uses_tls_;
   std::shared_ptr<Attachment> attachment_;  // null once closed
   transport::AttachedController controller_;
 };

@@ -11,6 +11,7 @@
 
 #include "card/spdk/admin_queue.hpp"
 #include "card/spdk/environment.hpp"
+#include "nvme/tls_psk.hpp"
 #include "nvme/uuid.hpp"
 
 namespace akv::card::spdk {
@@ -45,6 +46,19 @@ std::string next_target_secret(const std::string& nqn, const transport::QueuePai
   return secrets[attempts[queue.address.text() + nqn]++ % secrets.size()];
 }
 
+// Makes SPDK connect with TLS. SPDK takes a derived key that starts with a zero byte for no key, and would
+// then use plain TCP. The key depends on the host's NQN, so another last digit in the NQN avoids such a key.
+void use_tls(spdk_nvme_ctrlr_opts& options, const transport::Authentication& authentication) {
+  const nvme::ConfiguredPsk psk(nvme::dhchap::Secret::parse(authentication.host_secret));
+  options.tls_psk = add_key(psk.text());
+  nvme::PskIdentity identity = authentication.psk_identity;
+  for (const char digit : std::string_view("0123456789abcdef")) {
+    if (psk.for_host(identity).key.front() != std::byte{0}) break;
+    identity.host_nqn.back() = digit;
+  }
+  set_text(options.hostnqn, identity.host_nqn);
+}
+
 }  // namespace
 
 Driver make_driver(const NvmeCardConfig& config, std::size_t workers, bool busy_poll) {
@@ -55,6 +69,7 @@ Driver make_driver(const NvmeCardConfig& config, std::size_t workers, bool busy_
       spdk_nvme_ctrlr_opts current = options;
       current.dhchap_key = add_key(queue.authentication.host_secret);
       current.dhchap_ctrlr_key = add_key(next_target_secret(nqn, queue));
+      if (queue.tls) use_tls(current, queue.authentication);
       return std::make_shared<AdminQueue>(reactor, Target{queue.address, nqn, current}, busy_poll, listener);
     };
   };

@@ -109,20 +109,25 @@ void start_environment(std::size_t workers) {
   check(spdk_env_init(&options), "initialize SPDK");
 }
 
+void configure_sockets(const char* module) {
+  spdk_sock_impl_opts socket{};
+  std::size_t size = sizeof socket;
+  check(spdk_sock_impl_get_opts(module, &socket, &size), "find SPDK's socket module");
+  // Request large socket buffers, because SPDK always sets fixed sizes, which turns off the kernel's
+  // autotuning. net.core.[rw]mem_max cap the sizes.
+  socket.recv_buf_size = socket.send_buf_size = 16U << 20U;
+  socket.enable_recv_pipe = false;  // the pipe would copy the payload that follows a PDU header
+  check(spdk_sock_impl_set_opts(module, &socket, size), "set SPDK's socket options");
+}
+
 void configure_transports(std::chrono::milliseconds connect_timeout) {
   spdk_nvme_transport_opts transport{};
   spdk_nvme_transport_get_opts(&transport, sizeof transport);
   transport.tcp_connect_timeout_ms = static_cast<std::uint32_t>(connect_timeout.count());
   check(spdk_nvme_transport_set_opts(&transport, sizeof transport), "set SPDK's transport options");
 
-  spdk_sock_impl_opts socket{};
-  std::size_t size = sizeof socket;
-  check(spdk_sock_impl_get_opts("posix", &socket, &size), "find SPDK's posix socket module");
-  // Request large socket buffers, because SPDK always sets fixed sizes, which turns off the kernel's
-  // autotuning. net.core.[rw]mem_max cap the sizes.
-  socket.recv_buf_size = socket.send_buf_size = 16U << 20U;
-  socket.enable_recv_pipe = false;  // the pipe would copy the payload that follows a PDU header
-  check(spdk_sock_impl_set_opts("posix", &socket, size), "set SPDK's socket options");
+  configure_sockets("posix");
+  configure_sockets("ssl");
   install_rdma_hooks();
 }
 

@@ -17,8 +17,8 @@ namespace akv::card::spdk {
 // std::runtime_error.
 void initialize(std::size_t workers, std::chrono::milliseconds connect_timeout);
 
-// Keeps a DHHC-1 secret in SPDK's keyring until the process exits. Returns null for an empty secret. Throws
-// std::runtime_error.
+// Keeps a DHHC-1 secret or a TLS key in SPDK's keyring until the process exits. Returns null for an empty
+// secret. Throws std::runtime_error.
 [[nodiscard]] spdk_key* add_key(const std::string& secret);
 
 // Returns the most specific error that SPDK logged on this thread since forget_errors(). SPDK reports the
