@@ -10,6 +10,7 @@ from akv.v1 import cache_pb2 as pb
 from controlplane.base.throughput import WORKER_RATE, workers_for_rate
 from controlplane.cluster.doctor.findings import Finding, ok, warning
 
+PLAIN_TCP_ALLOWED = "plain TCP, which allow_plain_tcp permits on this host"
 _NAME = "gateway-speed"
 _MAX_FINDINGS = 8
 _MAX_NAMED_HOSTS = 3
@@ -79,9 +80,7 @@ def check_gateway_encryption(gateways: Iterable[pb.ConnectedGateway], *, allow_p
     for gateway in gateways:
         for path in gateway.unencrypted_paths:
             hosts[path].append(gateway.hostname)
-    unencrypted = (
-        ["whatever uses plain TCP, which this host allows (allow_plain_tcp)"] if allow_plain_tcp else []
-    )
+    unencrypted = [PLAIN_TCP_ALLOWED] if allow_plain_tcp else []
     unencrypted += (f"{path} from {_names(hosts[path])}" for path in sorted(hosts))
     return encryption_finding(unencrypted)
 
