@@ -29,6 +29,7 @@ from bench.suites import (
     serving,
     sharing,
     size,
+    tls,
     vllm_ttft,
 )
 from controlplane.base.programs import ProgramNotFoundError
@@ -43,6 +44,7 @@ SUITES: dict[str, Callable[[Options, Result], None]] = {
     "lookup": lookup.run,
     "eviction": eviction.run,
     "sharing": sharing.run,
+    "tls": tls.run,
     "encryption": encryption.run,
     "failures": failures.run,
     "vllm-ttft": vllm_ttft.run,

@@ -5,6 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import psutil
+import yaml
+from akv_client import Client, connect
 
 from akv.cli.local.process import Process, wait_until
 from controlplane.base.programs import python_module
@@ -21,6 +23,18 @@ class AkvServer(Process):
 
     def wait_ready(self) -> None:
         wait_until(lambda: "Ready." in self.read_log(), "akv serve to start", processes=[self])
+
+    def remote(self, directory: Path, *options: object) -> AkvServer:
+        """Return a stopped server without drives, which uses the card of this running server."""
+        settings = yaml.safe_load((self.paths.runtime / "serve-gateway.yaml").read_text())
+        config = directory.with_suffix(".yaml")
+        config.write_text(
+            yaml.dump({key: settings[key] for key in ("storage_devices", "dhchap_secret_file")})
+        )
+        return AkvServer(directory, "--no-drives", "--config", config, *options)
+
+    def connect(self) -> Client:
+        return connect(str(self.paths.gateway_socket), namespace="bench", timeout=60.0)
 
     @property
     def card_pid(self) -> int:

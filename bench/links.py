@@ -5,6 +5,8 @@ from __future__ import annotations
 import functools
 import os
 import subprocess
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from akv.cli.local import LocalCard, LocalCluster, LocalClusterError
@@ -14,6 +16,7 @@ from akv.v1 import plan_pb2
 from controlplane.base.programs import ProgramNotFoundError
 
 UNLIMITED = 1e10  # Bytes per second.
+CARD_ADDRESS = "10.0.0.2"  # The card's end of link 0.
 
 _FIRST_PORT = 4420
 _BURST_SECONDS = 0.01  # Lets a link catch up after a late timer.
@@ -109,13 +112,9 @@ class TwoLinkCluster(ShapedCluster):
     def _start_card(self, card: LocalCard) -> None:
         self._card_namespace, self._card_launcher = _start_namespace(self.log_dir)
         for link in self.LINKS:
-            peer = f"peer name link{link} netns {self._card_namespace.pid}"
-            _run(self._launcher, f"ip link add name link{link} type veth {peer}")
-            for host, launcher in ((1, self._launcher), (2, self._card_launcher)):
-                _run(launcher, f"ip address add 10.0.{link}.{host}/24 dev link{link}")
-                _run(launcher, f"ip link set link{link} up")
+            _add_link(link, self._launcher, self._card_launcher, self._card_namespace)
         card.launcher = self._card_launcher
-        card.address = "10.0.0.2"
+        card.address = CARD_ADDRESS
         card.options = [*card.options, "--insecure-no-auth", "--listen", f"10.0.1.2:{card.port}"]
         card.start()
 
@@ -129,6 +128,37 @@ class TwoLinkCluster(ShapedCluster):
         super()._stop()
         if self._card_namespace:
             self._card_namespace.kill()
+
+
+@contextmanager
+def two_hosts(log_dir: Path) -> Iterator[tuple[list[str], list[str]]]:
+    """Yield the command prefixes that enter two linked network namespaces. The second has `CARD_ADDRESS`.
+
+    Raises:
+        LocalClusterError: This machine cannot create the namespaces. See `unavailable_reason`.
+    """
+    if reason := unavailable_reason():
+        raise LocalClusterError(reason)
+    with ExitStack() as stack:
+        gateway_namespace, gateway_launcher = _start_namespace(log_dir)
+        stack.callback(gateway_namespace.kill)
+        card_namespace, card_launcher = _start_namespace(log_dir)
+        stack.callback(card_namespace.kill)
+        for launcher in (gateway_launcher, card_launcher):
+            _run(launcher, "ip link set lo up")
+        _add_link(0, gateway_launcher, card_launcher, card_namespace)
+        yield gateway_launcher, card_launcher
+
+
+def _add_link(
+    link: int, gateway_launcher: list[str], card_launcher: list[str], card_namespace: Process
+) -> None:
+    """Join two namespaces with a veth pair, whose ends get the addresses 10.0.LINK.1 and 10.0.LINK.2."""
+    peer = f"peer name link{link} netns {card_namespace.pid}"
+    _run(gateway_launcher, f"ip link add name link{link} type veth {peer}")
+    for host, launcher in ((1, gateway_launcher), (2, card_launcher)):
+        _run(launcher, f"ip address add 10.0.{link}.{host}/24 dev link{link}")
+        _run(launcher, f"ip link set link{link} up")
 
 
 def _start_namespace(log_dir: Path) -> tuple[Process, list[str]]:

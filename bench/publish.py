@@ -31,6 +31,7 @@ _TABLES = {
     "scheduler-cpu": ["scheduler's thread, CPU ms"],
     "serving": ["two replicas"],
     "sharing": ["% hits", "bytes written per new byte", "% of reads from peers"],
+    "tls": ["CPU s/GB"],
     "vllm-ttft": ["TTFT, ms", "warm TTFT of Llama-70B, emulated GPU, ms"],
 }
 

@@ -9,7 +9,6 @@ from collections.abc import Callable, Mapping
 from contextlib import ExitStack, closing
 from pathlib import Path
 
-import yaml
 from akv_client.connector_options import ConnectorOptions
 from akv_client.transfer.block_store import BlockStore
 
@@ -67,11 +66,8 @@ def run(options: Options, result: Result) -> None:
 
 
 def _remote_server(owner: AkvServer, directory: Path) -> AkvServer:
-    """Return a server without drives that uses the card of `owner` over TCP, as another host does."""
-    settings = yaml.safe_load((owner.paths.runtime / "serve-gateway.yaml").read_text())
-    config = directory.with_suffix(".yaml")
-    config.write_text(yaml.dump({key: settings[key] for key in ("storage_devices", "dhchap_secret_file")}))
-    server = AkvServer(directory, "--no-drives", "--config", config, "--workers", _WORKERS)
+    """Return a server without drives that uses the card of `owner` over plain TCP, without local I/O."""
+    server = owner.remote(directory, "--workers", _WORKERS)
     server.launcher = python_module("bench.as_remote")
     return server
 

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from bench.__main__ import SUITES, main
+from bench.links import unavailable_reason
 from bench.results import Result
 from bench.suites import peers_disk
 
@@ -20,9 +21,12 @@ _NEED_DOWNLOADS = (
     "serving",
     "scheduler-cpu",
 )
+_MARKS = {"tls": [pytest.mark.root, pytest.mark.unavailable(unavailable_reason())]}
 
 
-@pytest.mark.parametrize("name", [name for name in SUITES if name not in _NEED_DOWNLOADS])
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=_MARKS.get(name, ())) for name in SUITES if name not in _NEED_DOWNLOADS]
+)
 def test_quick_run(name: str, tmp_path: Path) -> None:
     main([name, "--quick", "--output", str(tmp_path)])
     result = Result.model_validate_json((tmp_path / f"{name}.json").read_bytes())
