@@ -26,7 +26,7 @@ TLS_FAILED = "tls-failed"
 TLS_REMEDY = (
     "if the card's host runs an earlier release, or the card is hardware without TLS or has no secret, allow "
     "plain TCP with --allow-plain-tcp or allow_plain_tcp (docs/deploy/security.md#allow-plain-tcp); "
-    "otherwise, find what alters the traffic to the card"
+    "otherwise, compare the secrets, and find what alters the traffic to the card"
 )
 CONNECTION_LIMIT = "connection-limit"
 INCOMPATIBLE_VERSION = "incompatible-version"

@@ -96,6 +96,19 @@ void on_attach(void* context, const spdk_nvme_transport_id* /*id*/, spdk_nvme_ct
   static_cast<ConnectContext*>(context)->ctrlr = ctrlr;
 }
 
+// Describes a failed attempt to connect. SPDK logs nothing about a TLS handshake, so an attempt with TLS that
+// reached the card and failed for no known reason has most likely failed in that handshake.
+transport::TransportError connect_error(const Target& target) {
+  if (target.address.transport() == Transport::rdma) return logged_error(DisconnectReason::unreachable);
+  const bool uses_tls = target.options.tls_psk != nullptr;
+  auto error = logged_error(uses_tls ? DisconnectReason::tls_failed : DisconnectReason::closed);
+  if (error.cause == DisconnectReason::tls_failed)
+    error.reason += "; the card has another secret, or has no TLS and needs allow_plain_tcp";
+  if (error.cause == DisconnectReason::tls_required)
+    error.reason += "; the card requires TLS with its secret, or requires nvme_tcp_digests";
+  return error;
+}
+
 // Marks the controller as failed and then detaches it. For a failed controller, SPDK skips the shutdown
 // handshake, which a hung card would never answer.
 void detach(spdk_nvme_ctrlr* ctrlr) {
@@ -146,7 +159,7 @@ std::shared_ptr<spdk_nvme_ctrlr> Attachment::controller() {
 
 void Attachment::run() {
   spdk_nvme_ctrlr* const ctrlr = connect();
-  if (ctrlr == nullptr) return report_failure(logged_error(DisconnectReason::unreachable));
+  if (ctrlr == nullptr) return report_failure(connect_error(target_));
   std::unique_lock lock(mutex_);
   ctrlr_ = ctrlr;
   lock.unlock();
