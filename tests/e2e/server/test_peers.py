@@ -16,7 +16,6 @@ from tests.support.akv_command import START_TIMEOUT
 from tests.support.guide import follow_guide, open_terminal
 from tests.support.peers import NAMESPACE, Chat, PeerServer, new_secret, peer_group
 from tests.support.procs import Program, python_module, wait_until
-from tests.support.stand_in_engine import install_stand_in
 
 pytestmark = [pytest.mark.root, pytest.mark.unavailable(namespace_skip_reason())]
 
@@ -65,7 +64,7 @@ def test_guide(short_path: Path) -> None:
     """Runs docs/get-started/peers.md on the first server. tests/systemd starts the unit with peers."""
     units = short_path / "etc"
     units.mkdir()
-    replacements = {"/dev/nvme1n1 /dev/nvme2n1": CAPACITY, "/etc/akv": str(units), "-g akv-serve": ""}
+    replacements = {"/dev/nvme1n1 /dev/nvme2n1": CAPACITY, "/etc/akv": str(units)}
     varying = {
         r"\d+(\.\d+){3}": "ADDRESS",
         r"^Peer \S+ (.*connected), .*": r"Peer \1",
@@ -78,7 +77,6 @@ def test_guide(short_path: Path) -> None:
         with (
             follow_guide("peers.md", replace=replacements, varying=varying) as guide,
             open_terminal(short_path, first.host.command(["env"]), **environment) as server,
-            open_terminal(short_path, first.host.command(["env"]), **environment) as restarted,
             open_terminal(short_path, (), **environment) as user,
         ):
             server.run(STAND_INS)
@@ -90,32 +88,24 @@ def test_guide(short_path: Path) -> None:
             third.start(*group.options, CAPACITY)
             first.wait_restored(second.store())
             guide.poll(user)
-
-            guide.run(user)
-            server.press_ctrl_c()
-            restarted.run(STAND_INS)
-            guide.start(restarted)
-            second.stop()
-            protection = ("--namespace-secrets", short_path / "namespaces.yaml")
-            second.start(*group.options, "--secret", short_path / "akv.secret", *protection)
-            engine = install_stand_in(short_path, "vllm", "0.36.0").parent
-            user.run(f"unset -f akv; export PATH=$PATH:{engine} PYTHONPATH=$PYTHONPATH:{engine}")
-            assert str(short_path / "default.secret") in guide.run(user)
-            _assert_shared_only_with(
-                bytes.fromhex((short_path / "default.secret").read_text()), first, second
-            )
-
             guide.run(user)
 
 
-def _assert_shared_only_with(secret: bytes, writer: PeerServer, reader: PeerServer) -> None:
+def test_a_namespace_with_a_secret_is_shared_only_with_its_clients(short_path: Path) -> None:
+    secret = bytes.fromhex(new_secret(short_path / "default.secret").read_text())
+    namespaces = short_path / "namespaces.yaml"
+    namespaces.touch(0o600)
+    namespaces.write_text(f"default: '{secret.hex()}'\n")
     chat = Chat()
-    with writer.connect("default", secret) as client:
-        chat.store(client)
-    with reader.connect("default", secret) as client:
-        wait_until(lambda: chat.restore(client) == chat.blocks, "a full hit")
-    with reader.connect("default") as client:
-        assert chat.restore(client) == 0
+    with peer_group(short_path, 2) as group:
+        writer, reader = group.servers
+        group.start(CAPACITY, "--namespace-secrets", str(namespaces))
+        with writer.connect("default", secret) as client:
+            chat.store(client)
+        with reader.connect("default", secret) as client:
+            wait_until(lambda: chat.restore(client) == chat.blocks, "a full hit")
+        with reader.connect("default") as client:
+            assert chat.restore(client) == 0
 
 
 def test_turning_sharing_on_and_off_keeps_blocks_and_clears(short_path: Path) -> None:
