@@ -8,6 +8,7 @@ after a killed one.
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import functools
 import os
 import re
@@ -84,6 +85,28 @@ class NetHost:
     def nft(self, script: str) -> None:
         """Change this host's firewall."""
         _nft(self, script)
+
+    def run(self, program: str, *arguments: str) -> None:
+        """Run a tool such as `tc` in this host's network namespace."""
+        _run("ip", "netns", "exec", self.namespace, _find_tool(program), *arguments)
+
+    def add_address(self, address: str) -> None:
+        """Add an IPv4 address in a /24, or an IPv6 address in a /64. It is reachable only on the bridge."""
+        options = (f"{address}/64", "nodad") if ":" in address else (f"{address}/24",)
+        _ip(self.namespace, "address", "add", "dev", "eth0", *options)
+
+    @contextlib.contextmanager
+    def entered(self) -> Iterator[None]:
+        """Move the calling thread to this host. Sockets and threads that it creates there stay there."""
+        with (
+            open("/proc/thread-self/ns/net", "rb") as own,
+            open(f"/run/netns/{self.namespace}", "rb") as host,
+        ):
+            _set_namespace(host.fileno())
+            try:
+                yield
+            finally:
+                _set_namespace(own.fileno())
 
 
 @dataclass
@@ -223,6 +246,11 @@ def _kill_processes(namespace: str) -> bool:
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)
     return not pids
+
+
+def _set_namespace(descriptor: int) -> None:
+    if ctypes.CDLL(None, use_errno=True).setns(descriptor, 0) != 0:
+        raise OSError(ctypes.get_errno(), "setns failed")
 
 
 def _nft(host: NetHost, *arguments: str) -> None:
