@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +19,9 @@ DATAPLANE_READY = "Dataplane ready"
 
 
 class Gateway(GatewayMonitor):
+    # A command prefix, such as `Build.launcher`, for the next start.
+    launcher: Sequence[str] = ()
+
     def __init__(self, net: NetHost, directory: Path, settings: dict[str, Any]) -> None:
         super().__init__(directory)
         self.net = net
@@ -49,6 +53,14 @@ class Gateway(GatewayMonitor):
         self.dataplane = self._spawn("dataplane", "dataplane")
         return [self.dataplane]
 
+    def restart(self, **settings: Any) -> None:
+        """Stop both processes, change these keys of gateway.yaml, and start the processes again."""
+        for program in (self.control, self.dataplane):
+            if program is not None:
+                program.stop()
+        self.config_file.write_text(yaml.safe_dump(yaml.safe_load(self.config_file.read_text()) | settings))
+        self.start()
+
     def close(self) -> None:
         super().close()
         for program in (self.control, self.dataplane):
@@ -66,7 +78,9 @@ class Gateway(GatewayMonitor):
         )
 
     def _spawn(self, module: str, role: str) -> Program:
-        command = self.net.command(python_module(module, "--config", str(self.config_file)))
+        command = self.net.command(
+            [*self.launcher, *python_module(module, "--config", str(self.config_file))]
+        )
         return Program(command, env=python_environment(self.clock.environment), name=f"{self.name}-{role}")
 
 

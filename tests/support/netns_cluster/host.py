@@ -10,7 +10,7 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Self
@@ -45,6 +45,9 @@ class StorageHost(ClusterHost):
     net: NetHost = field(default_factory=lambda: NetHost("", "", ""))
     specs: dict[str, CardSpec] = field(default_factory=dict)
     cards: dict[str, Program] = field(default_factory=dict, repr=False)
+    # Further options of the cards, and a command prefix such as `Build.launcher`, for the next start.
+    card_options: Sequence[str] = ()
+    launcher: Sequence[str] = ()
     # Unix times at which suspended processes were resumed.
     resumed_at: list[float] = field(default_factory=list)
     _suspended: set[int] = field(default_factory=set)
@@ -63,7 +66,7 @@ class StorageHost(ClusterHost):
         return host
 
     def wrap_command(self, command: list[str]) -> list[str]:
-        return self.net.command(command)
+        return self.net.command([*self.launcher, *command])
 
     @property
     def clock(self) -> SkewedClock:
@@ -129,6 +132,7 @@ class StorageHost(ClusterHost):
             str(self.card_state),
             "--file",
             str(self.card_file(spec.serial)),
+            *self.card_options,
         ]
         program = Program(self.wrap_command(command), name=f"card-{spec.serial}")
         self.cards[spec.serial] = program
