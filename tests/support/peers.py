@@ -9,7 +9,7 @@ import secrets
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, redirect_stdout, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -65,6 +65,9 @@ class Chat:
 class PeerServer:
     """One `akv serve`. Its sockets are reachable from outside its network namespace."""
 
+    # A command prefix, such as `Build.launcher`, for the next start.
+    launcher: Sequence[str] = ()
+
     def __init__(self, host: NetHost, directory: Path, cleanup: ExitStack) -> None:
         self.host = host
         self.directory = directory
@@ -74,7 +77,7 @@ class PeerServer:
         subprocess.run(replace(host, etc=None).command(route), check=True, timeout=START_TIMEOUT)
 
     def start(self, *options: object) -> None:
-        command = python_module("akv.cli", "serve", "--dir", self.directory, *options)
+        command = [*self.launcher, *python_module("akv.cli", "serve", "--dir", self.directory, *options)]
         self.program = self._cleanup.enter_context(Program(self.host.command(command), name=self.host.name))
         self.program.wait_line("Ready.", START_TIMEOUT, after=START)
 
