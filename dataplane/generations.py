@@ -18,7 +18,13 @@ from controlplane.base.logging import LogRateLimiter, get_logger, repeat_field
 from controlplane.base.namespaces import Clear, ClearTable
 from controlplane.base.tasks import take_event
 from dataplane._native import NamespaceTable
-from dataplane.saved_generations import GenerationsFile, LostClears, SavedGenerations
+from dataplane.saved_generations import (
+    GENERATIONS_VERSION,
+    LATER_FILE_TEXT,
+    GenerationsFile,
+    LostClears,
+    SavedGenerations,
+)
 
 RETRY_SECONDS = 1.0
 _TIME_STEP_SECONDS = 0.001
@@ -186,10 +192,16 @@ class GenerationStore:
 
     def _load(self) -> SavedGenerations:
         state, is_damaged = self._file.read()
+        if self._file.is_later():
+            effect = "every namespace starts empty on this gateway, and no clear can be saved"
+            file = str(self._file.path)
+            log.warning("namespace_generations_too_new", file=file, reason=LATER_FILE_TEXT, effect=effect)
+            return state
         if is_damaged:
             effect = "every namespace starts empty on this gateway" if state.lost else "no clear was lost"
             log.warning("namespace_generations_damaged", file=str(self._file.path), effect=effect)
-        if is_damaged or self._file.marker.exists() != state.has_local_clears:
+        is_outdated = state.version != GENERATIONS_VERSION
+        if is_damaged or is_outdated or self._file.marker.exists() != state.has_local_clears:
             self._unsaved.set()
         return state
 

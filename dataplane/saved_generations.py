@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import errno
+import json
 import secrets
 import time
 from contextlib import suppress
 from hashlib import blake2b
 from pathlib import Path
+from typing import Any
 
 from pydantic import BaseModel
 
@@ -14,6 +17,11 @@ from controlplane.base.files import write_atomically
 from controlplane.base.namespaces import Clear
 
 GENERATIONS_FILE = "namespace_generations"
+# Versions 1 and 2 have no field `version`. Version 1 keeps the times of its clears apart, in `cleared_at`.
+GENERATIONS_VERSION = 3
+LATER_FILE_TEXT = (
+    "a later release wrote this file, so it is left untouched; run that release, or remove the file"
+)
 # This marker exists while GENERATIONS_FILE contains clears that no cluster has recorded, or the epoch that
 # has replaced such clears. If GENERATIONS_FILE is damaged, the marker shows whether clears were lost. The
 # marker is empty, so it cannot be corrupted itself.
@@ -61,6 +69,7 @@ class SavedGenerations(BaseModel, frozen=True):
         clears: The pending clear of each namespace, in the order of the namespaces' first clears.
         own: The namespaces in `clears` that were cleared on this gateway, and not only on peers.
         card_epoch: The `--epoch` of the server's cards, which changes when the server gives up clears.
+        version: The version of the file that was read. A write always uses `GENERATIONS_VERSION`.
     """
 
     cluster_uuid: str = ""
@@ -72,6 +81,7 @@ class SavedGenerations(BaseModel, frozen=True):
     lost: LostClears | None = None
     group: PeerGroup | None = None
     card_epoch: int = 0
+    version: int = GENERATIONS_VERSION
 
     @property
     def nonces(self) -> dict[str, str]:
@@ -103,8 +113,8 @@ class GenerationsFile:
         self.watermark = state_dir / WATERMARK_FILE
 
     def read(self) -> tuple[SavedGenerations, bool]:
-        """Return the saved state and False, or a safe substitute and True if the file is damaged."""
-        marked = self.marker.exists()
+        """Return the saved state and False, or a safe substitute and True for a damaged or later file."""
+        marked = self.marker.exists() or self.is_later()
         if not marked and not self.path.exists():
             return SavedGenerations(clears={}), False
         try:
@@ -113,8 +123,21 @@ class GenerationsFile:
             lost = LostClears(nonce=secrets.token_hex(16)) if marked else None
             return SavedGenerations(clears={}, lost=lost), True
 
-    def write(self, state: SavedGenerations) -> None:
-        """Save `state` durably. Raises OSError if a file cannot be written."""
+    def is_later(self) -> bool:
+        """Return True if a later release has written the file."""
+        with suppress(OSError, ValueError):
+            return _version(_parse(self.path.read_bytes())) > GENERATIONS_VERSION
+        return False
+
+    def read_watermark(self) -> int:
+        with suppress(OSError, ValueError):
+            return int(self.watermark.read_bytes()[:_MAX_WATERMARK_DIGITS])
+        return 0
+
+    def write(self, state: SavedGenerations, *, replace_later: bool = False) -> None:
+        """Save `state` durably. Raises OSError if a file cannot be written, or if it `is_later`."""
+        if self.is_later() and not replace_later:
+            raise OSError(errno.EPERM, LATER_FILE_TEXT, str(self.path))
         write_atomically(self.path, _encode(state), 0o600)
         if state.has_local_clears:
             write_atomically(self.marker, "", 0o600)
@@ -124,10 +147,7 @@ class GenerationsFile:
 
     def _next_watermark(self) -> int:
         """Return the time in microseconds, or a higher number if the clock has been set back."""
-        previous = 0
-        with suppress(OSError, ValueError):
-            previous = int(self.watermark.read_bytes()[:_MAX_WATERMARK_DIGITS])
-        return max(previous + 1, time.time_ns() // 1000)
+        return max(self.read_watermark() + 1, time.time_ns() // 1000)
 
 
 def _checksum(document: bytes) -> bytes:
@@ -139,12 +159,32 @@ def _encode(state: SavedGenerations) -> bytes:
 
     Without the checksum, a flipped bit in a namespace name would silently undo a clear.
     """
-    document = state.model_dump_json().encode()
+    document = state.model_copy(update={"version": GENERATIONS_VERSION}).model_dump_json().encode()
     return b"%s\n%s\n" % (document, _checksum(document))
 
 
-def _decode(content: bytes) -> SavedGenerations:
+def _parse(content: bytes) -> dict[str, Any]:
+    """Verify the checksum, and return the document. Every version must keep these two lines."""
     document, checksum = content.splitlines()
     if checksum != _checksum(document):
         raise ValueError("wrong checksum")
-    return SavedGenerations.model_validate_json(document)
+    fields = json.loads(document)
+    if not isinstance(fields, dict):
+        raise ValueError("not an object")  # noqa: TRY004 - the file is damaged
+    return fields
+
+
+def _version(fields: dict[str, Any]) -> int:
+    return int(fields.get("version", 1 if "cleared_at" in fields else 2))
+
+
+def _decode(content: bytes) -> SavedGenerations:
+    fields = _parse(content)
+    version = _version(fields)
+    if version > GENERATIONS_VERSION:
+        raise ValueError(LATER_FILE_TEXT)
+    if version == 1:
+        times = fields["cleared_at"]
+        clears = {name: Clear(times.get(name, 0.0), nonce) for name, nonce in fields["clears"].items()}
+        fields |= {"clears": clears, "own": list(clears)}
+    return SavedGenerations.model_validate(fields | {"version": version})

@@ -1,11 +1,11 @@
 add_library(akv_softcard STATIC
             cli/cgroup.cpp cli/control.cpp cli/inspect.cpp cli/memory_plan.cpp cli/options.cpp cli/serve.cpp
-            cli/state_dir.cpp cli/stop_signals.cpp
+            cli/confirmation.cpp cli/state_dir.cpp cli/stop_signals.cpp
             common/buffer_budget.cpp common/faults.cpp common/mailbox.cpp
             store/aligned_buffer.cpp store/async_store.cpp store/card_file.cpp store/card_layout.cpp
             store/copy_reader.cpp store/drive.cpp store/drive_health.cpp store/drive_monitor.cpp store/drive_set.cpp
             store/eviction_age.cpp store/eviction_policy.cpp store/file_store.cpp
-            store/key_index.cpp store/lender.cpp store/log_reader.cpp store/log_writer.cpp
+            store/key_index.cpp store/lender.cpp store/log_reader.cpp store/log_writer.cpp store/loss.cpp
             store/memory_store.cpp store/record_index.cpp store/recovery.cpp store/segment_manager.cpp
             store/stale_marker.cpp store/trusted_path.cpp store/volume.cpp
             target/admin_commands.cpp target/connection.cpp target/controller.cpp target/fabrics_commands.cpp

@@ -15,6 +15,7 @@ import pytest
 import structlog
 from hypothesis import HealthCheck, settings
 
+from akv.server.unattended import MANAGER_VARIABLES
 from tests.support.addresses import LoopbackNet
 from tests.support.backends import needs_spdk
 from tests.support.cpu_report import CpuReport
@@ -42,6 +43,10 @@ if (REPO_ROOT / "build/activate").exists():
 # Keep engines and the client out of the user's cache. The compiler stays with the one that setup has filled.
 os.environ.setdefault("CCACHE_DIR", f"{os.getenv('XDG_CACHE_HOME') or Path.home() / '.cache'}/ccache")
 os.environ["XDG_CACHE_HOME"] = str(REPO_ROOT / "build/cache")
+
+# A CI runner is often a service or a pod, which would make every server's start unattended.
+for variable in MANAGER_VARIABLES:
+    os.environ.pop(variable, None)
 
 # Software cards use several threads, and no more, whatever the machine's core count.
 os.environ.setdefault("AKV_SOFTCARD_THREADS", "3")

@@ -28,6 +28,8 @@ from controlplane.base.user_namespace import acts_as_root, unmapped_uid
 
 # Names the host that uses a state directory. See host_directory.py.
 HOST_FILE = "serve.host"
+# Holds the version of a state directory. See later_files.py.
+VERSION_FILE = "serve.version"
 _RESERVE_FILE = "akv.reserve"
 _RESERVE_BYTES = 1 << 20
 _CLUSTER_GROUP = "awide"
@@ -73,7 +75,7 @@ def prepare_state(paths: ServerPaths, user: pwd.struct_passwd | None) -> None:
     _is_granted(resolve_trusted(paths.work), user)
     make_trusted_directory(paths.state, service=user)
     if user is not None and paths.runtime == paths.state and _sharing_changes_readers(paths.state, user):
-        _require_only(paths.state, (*_RUNTIME_FILES, *_STATE_FILES, HOST_FILE, _RESERVE_FILE))
+        _require_only(paths.state, (*_RUNTIME_FILES, *_STATE_FILES, HOST_FILE, VERSION_FILE, _RESERVE_FILE))
     _keep_reserve(paths.state / _RESERVE_FILE)
 
 
@@ -164,6 +166,31 @@ def become(user: pwd.struct_passwd, further_groups: Collection[int]) -> None:
     for path in (sys.executable, os.__file__, __file__):
         if not os.access(path, os.R_OK):
             raise ServerError(f"--user: {user.pw_name} cannot read {path}; install akv where that user can")
+
+
+@contextmanager
+def as_owner(directory: Path, user: pwd.struct_passwd | None, further_group: int) -> Iterator[None]:
+    """Act as `user` for a while, if root has granted the directory to that account.
+
+    Raises:
+        ServerError: The user cannot reach the directory.
+    """
+    if user is None or not _is_granted(directory, user):
+        yield
+        return
+    groups = os.getgroups()
+    gid = os.getegid()
+    os.setgroups(list({*os.getgrouplist(user.pw_name, user.pw_gid), further_group}))
+    os.setegid(user.pw_gid)
+    os.seteuid(user.pw_uid)
+    try:
+        if not os.access(directory, os.R_OK, effective_ids=True):
+            raise ServerError(f"--user {user.pw_name} cannot read {directory}; grant access, or change --dir")
+        yield
+    finally:
+        os.seteuid(0)
+        os.setegid(gid)
+        os.setgroups(groups)
 
 
 def _is_granted(directory: Path, user: pwd.struct_passwd | None) -> bool:

@@ -29,7 +29,7 @@ from akv.v1 import cluster_pb2 as pb
 from akv.v1.dataplane_pb2 import CardStatus
 from controlplane.base.addresses import unix_target
 from controlplane.base.nvme import MAX_CARD_LIMIT
-from controlplane.base.request_errors import RequestError
+from controlplane.base.request_errors import RequestError, Unavailable
 from controlplane.cluster.security.authorization import HOST_METADATA
 from controlplane.model.cards import Health
 
@@ -58,6 +58,10 @@ class _Handlers:
     async def clear_namespace(
         self, request: cache_pb2.ClearNamespaceRequest, _context: Any
     ) -> cache_pb2.ClearNamespaceResponse:
+        if self._server.options.has_later_files:
+            raise Unavailable(
+                "nothing was cleared, because a later release wrote this server's files; run it"
+            )
         namespace = await clear_namespace(self._gateway, self._server.discovery, request.name)
         return cache_pb2.ClearNamespaceResponse(namespace=namespace)
 

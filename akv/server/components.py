@@ -14,6 +14,7 @@ from typing import Literal
 from akv.server.budget import Budget, plan_budget, this_machine
 from akv.server.card import DEFAULT_DRIVE_WAIT, Card, CardHost, min_memory
 from akv.server.child import HANG_SECONDS
+from akv.server.confirmation import Change
 from akv.server.drive_access import DriveAccess
 from akv.server.drive_plan import CardSpec, disk_share
 from akv.server.endpoint import Endpoint
@@ -64,6 +65,10 @@ class ServerOptions:
         dwpd: Drive writes per day that the drives are rated for.
         settings: The user's gateway settings at startup, which override the server's derived settings.
         source: The source from which a reload reads the gateway settings.
+        discarded_formats: The format numbers of the cards that must start empty.
+        unconfirmed: The change that the server starts without, because it would discard blocks.
+        held_serials: The cards that are not started because of `unconfirmed`.
+        has_later_files: A later release has written the server's files, so the server must not change them.
     """
 
     paths: ServerPaths
@@ -76,6 +81,10 @@ class ServerOptions:
     dwpd: float = DEFAULT_DWPD
     settings: Mapping[str, object] = field(default_factory=dict)
     source: SettingsSource = field(default_factory=SettingsSource)
+    discarded_formats: Sequence[int] = ()
+    unconfirmed: Change | None = None
+    held_serials: Sequence[str] = ()
+    has_later_files: bool = False
 
 
 class Server:
@@ -210,6 +219,7 @@ class Server:
             f"--drive-wait-s={self.options.drive_wait}",
             f"--index-memory={index_memory}",
             *self.clears.card_options,
+            *(f"--discarded-format={number}" for number in self.options.discarded_formats),
         ]
         if self.options.allow_plain_tcp:
             options.append("--allow-plain-tcp")

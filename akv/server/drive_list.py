@@ -1,4 +1,4 @@
-"""Checks and labels the drives that the user specifies, and saves the list of drives and cards."""
+"""Checks and labels the drives that the user specifies, and assigns them to cards."""
 
 from __future__ import annotations
 
@@ -11,15 +11,12 @@ import secrets
 import shutil
 import stat
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 
-from pydantic import TypeAdapter, ValidationError
-
 from akv.server import inspection
-from akv.server.account import state_errors
 from akv.server.drive_access import BLOCK_DEVICES, require_present
 from akv.server.drive_files import (
     descriptor_path,
@@ -31,14 +28,13 @@ from akv.server.drive_files import (
 from akv.server.drive_plan import CARD_FILE, CardSpec, Drive, Label, plan_cards
 from akv.server.errors import DriveUnavailableError, ServerError
 from akv.server.inspection import Contents
-from akv.server.volumes import has_fallocate, nearest_existing
+from akv.server.saved_drives import DriveList, is_default_file, load_drives, save_drives
+from akv.server.volumes import has_direct_io, has_fallocate, nearest_existing
 from controlplane.base.disk_errors import read_only_failure
-from controlplane.base.files import write_atomically
 from controlplane.base.logging import get_logger
-from controlplane.base.nvme import DEFAULT_DRIVES_PER_CARD, MAX_CARD_LIMIT
+from controlplane.base.nvme import MAX_CARD_LIMIT
 from controlplane.base.trusted_paths import (
     UntrustedPathError,
-    require_trusted,
     resolve_shared,
     resolve_trusted,
     user_name,
@@ -47,7 +43,6 @@ from controlplane.base.units import format_bytes
 
 log = get_logger("drives")
 
-DRIVES_FILE = "drives.json"
 # Marks a directory as the placeholder of an unavailable drive, and holds the reason. See prepare_node.py.
 UNAVAILABLE_FILE = "akv.unavailable"
 MIN_CAPACITY = 16 << 20
@@ -58,16 +53,7 @@ _MAX_PLAUSIBLE_SPACE = 256 << 40
 _UNKNOWN_SPACE = 1 << 62
 
 
-@dataclass(frozen=True, slots=True)
-class _SavedList:
-    drives_per_card: int
-    cards: list[CardSpec]
-
-
-_FILE_FORMAT = TypeAdapter(_SavedList)
-
-
-def choose_cards(
+def choose_cards(  # noqa: PLR0913
     named: Sequence[Path],
     capacity: int | None,
     state: Path,
@@ -76,6 +62,9 @@ def choose_cards(
     user: pwd.struct_passwd | None = None,
     serial_seed: str | None = None,
     trust_volume: bool = False,
+    unavailable: Collection[Path] = (),
+    approve: Callable[[DriveList, DriveList], DriveList] = lambda _, planned: planned,
+    dry_run: bool = False,
 ) -> list[CardSpec]:
     """Assign the drives to cards, and save the plan.
 
@@ -84,61 +73,74 @@ def choose_cards(
     Args:
         named: Devices, files and directories. If empty, use the last run's drives, or else a file in `state`.
         capacity: Bytes to use of each drive, or None to keep the size of a used drive and choose a size for
-            a new drive. A card that shrinks starts empty.
+            a new drive.
         state: The server's state directory.
         width: The maximum number of drives per card. The default is the value of the last run.
         user: The account that root grants access to the drives. This account may own drive files.
         serial_seed: A unique name of this host, from which new cards derive their serials. A host that has
             lost its drives and its state then returns with the same serials, and keeps its slots.
         trust_volume: Accept files with any owner and mode. The saved list remembers this choice.
+        unavailable: Further named drives, which are only placeholders.
+        approve: Receives the saved and the planned list before anything changes. It returns the planned list
+            with the formats that may be discarded, or raises an exception.
+        dry_run: Stop after `approve`.
 
     Raises:
         ServerError: A drive is unusable or contains foreign data.
         OSError: Another user controls a named drive or the list, or a file cannot be written.
     """
-    saved = _load(state, strict=not named)
-    drives = [drive for card in saved.cards for drive in card.drives]
+    saved = load_drives(state, strict=not named)
+    drives = saved.drives
     labels: dict[int, Label] = {}
     trial = resolve_trusted(state) / CARD_FILE
-    if named or all(map(_is_trial, drives)):
-        claim = _NamedDrives(saved.cards, trial, user, trust_volume).claim(named or [trial], capacity)
-        drives, labels = asyncio.run(claim)
+    finder = _NamedDrives(saved.cards, trial, user, trust_volume)
+    if named or all(map(is_default_file, drives)):
+        drives, labels = asyncio.run(finder.find(named or [trial], capacity))
     if trust_volume:
         drives = [replace(drive, trusted=not drive.is_device) for drive in drives]
     if capacity:
         drives = [replace(drive, capacity=min(drive.capacity, capacity)) for drive in drives]
     width = width or saved.drives_per_card
     # By default, serials are random, so that they stay unique in any cluster that the server joins later.
-    new_serials = _serials(serial_seed or secrets.token_hex())
-    cards = plan_cards(drives, labels, saved.cards, width, new_serials)
-    if len(cards) > MAX_CARD_LIMIT:
-        raise ServerError(f"{len(cards)} cards are more than {MAX_CARD_LIMIT}; raise --drives-per-card")
+    seed = serial_seed or secrets.token_hex()
+    files = tuple(Path(os.path.realpath(path), CARD_FILE) for path in unavailable)
+
+    def plan(drives: Sequence[Drive]) -> DriveList:
+        cards = plan_cards(drives, labels, saved.cards, width, _serials(seed))
+        if len(cards) > MAX_CARD_LIMIT:
+            raise ServerError(f"{len(cards)} cards are more than {MAX_CARD_LIMIT}; raise --drives-per-card")
+        return approve(saved, replace(saved, drives_per_card=width, cards=cards, unavailable=files))
+
+    planned = plan(drives)
+    if dry_run:
+        return planned.cards
+    labelled = asyncio.run(finder.label_blank(drives))
+    if [drive.direct for drive in labelled] != [drive.direct for drive in drives]:
+        planned = plan(labelled)  # A new file did not behave as predicted, which may change the cards.
+    by_id = {drive.id: drive for drive in labelled}
+    cards = [replace(card, drives=tuple(by_id[drive.id] for drive in card.drives)) for card in planned.cards]
     _log_changes(saved.cards, cards, capacity)
-    if (changed := _SavedList(width, cards)) != saved:
-        write_atomically(state / DRIVES_FILE, _FILE_FORMAT.dump_json(changed, indent=2), 0o644)
+    save_drives(state, replace(planned, cards=cards))
     return cards
 
 
-def saved_named_drives(state: Path) -> list[Drive]:
-    """Return the drives of the last run, without the trial file."""
-    return [drive for card in saved_cards(state) for drive in card.drives if not _is_trial(drive)]
-
-
-def saved_cards(state: Path) -> list[CardSpec]:
-    """Return the cards of the last run, which may still be running."""
-    return _load(state, strict=False).cards
-
-
-def remove_unused_trial(state: Path, cards: Sequence[CardSpec]) -> None:
-    """Remove the trial file if `cards` has replaced it. The caller must hold the lock of `state`."""
-    trial = resolve_trusted(state) / CARD_FILE
-    if any(_identity(drive.path) == _identity(trial) for card in cards for drive in card.drives):
-        return
+def is_empty_card(file: Path) -> bool:
+    """Return True if `file` is an idle file of akv that provably holds no block."""
     with suppress(OSError, ServerError):
-        contents = asyncio.run(inspection.inspect_drive(trial))
+        contents = asyncio.run(inspection.inspect_drive(file))
         if contents.id is not None and not contents.in_use:  # Only a label proves that the file is akv's.
+            return contents.serial is None or not asyncio.run(inspection.count_blocks([file])).values
+    return False
+
+
+def remove_empty_default_file(state: Path, cards: Sequence[CardSpec]) -> None:
+    """Remove the default file if it is empty and `cards` has replaced it. The caller must lock `state`."""
+    trial = resolve_trusted(state) / CARD_FILE
+    is_used = any(_identity(drive.path) == _identity(trial) for card in cards for drive in card.drives)
+    if not is_used and is_empty_card(trial):
+        with suppress(OSError):
             trial.unlink()
-            log.info("Removed the default cache file, which the named drives replace", file=str(trial))
+            log.info("Removed the empty default file, which the named drives replace", file=str(trial))
 
 
 def _serials(seed: str) -> Iterator[str]:
@@ -147,33 +149,22 @@ def _serials(seed: str) -> Iterator[str]:
         yield f"AKV{digest[:12].upper()}"
 
 
-def _is_trial(drive: Drive) -> bool:
-    """Recognise the trial file without its path, which changes if the user moves the state directory."""
-    return not drive.is_device and drive.mount is None
-
-
 def _log_changes(previous: Sequence[CardSpec], cards: Sequence[CardSpec], capacity: int | None) -> None:
     if capacity and any(card.drive_capacity < capacity for card in cards):
         log.warning("A card keeps its size, because cards grow only if all drives are named and work")
-    for card in previous:
-        if all(card.drive_ids != planned.drive_ids for planned in cards):
-            log.warning(
-                "A card's drives have changed or were erased, which empties the card", serial=card.serial
-            )
-        elif capacity and capacity < card.drive_capacity:
-            log.warning("--capacity shrinks a card, which empties the card", serial=card.serial)
     listed = [drive for card in cards for drive in card.drives]
-    for file in (drive for card in previous for drive in card.drives if drive.mount):
-        if all(file.id != drive.id and file.path != drive.path for drive in listed):
-            log.warning("A drive is no longer used; to free its space, remove its file", file=str(file.path))
+    for file in (drive for card in previous for drive in card.drives if not drive.is_device):
+        is_unused = all(file.id != drive.id and file.path != drive.path for drive in listed)
+        if is_unused and (file.mount or not is_empty_card(file.path)):
+            fix = "name it as the drive to use it again, or remove it to free its space"
+            log.warning("A cache file is no longer used", file=str(file.path), fix=fix)
 
 
 def refuse_typos(named: Sequence[Path], state: Path) -> None:
     """Raise ServerError if a named drive neither exists nor is in the saved list. Changes nothing."""
     if not named:
         return
-    saved = _load(state, strict=False)
-    known = [drive.path for card in saved.cards for drive in card.drives]
+    known = [drive.path for drive in load_drives(state).drives]
     for path in named:
         _missing_known_path(path.absolute(), [*known, resolve_trusted(state) / CARD_FILE])
 
@@ -208,19 +199,6 @@ def unavailable_drives(named: Sequence[Path]) -> dict[Path, str]:
     return reasons
 
 
-@state_errors()
-def _load(state: Path, *, strict: bool) -> _SavedList:
-    path = require_trusted(state / DRIVES_FILE)
-    try:
-        return _FILE_FORMAT.validate_json(path.read_bytes())
-    except (FileNotFoundError, ValidationError) as error:
-        if strict and isinstance(error, ValidationError):
-            raise ServerError(
-                f"{path} is corrupt; to keep the blocks, name the drives again with the same options"
-            ) from error
-        return _SavedList(DEFAULT_DRIVES_PER_CARD, [])
-
-
 class _NamedDrives:
     """Converts the paths on the command line to `Drive` objects.
 
@@ -240,11 +218,10 @@ class _NamedDrives:
         self._trial = trial
         self._user = user
         self._trust_volume = trust_volume
+        self._blank: dict[int, Contents] = {}  # by the id that the drive will get
 
-    async def claim(
-        self, named: Sequence[Path], capacity: int | None
-    ) -> tuple[list[Drive], dict[int, Label]]:
-        """Return the drives, and their labels by id. No blank drive is labelled until all checks pass."""
+    async def find(self, named: Sequence[Path], capacity: int | None) -> tuple[list[Drive], dict[int, Label]]:
+        """Return the drives, and their labels by id. Changes nothing."""
         paths = [self._resolve(path.absolute()) for path in named]
         identities = dict(zip(named, map(_identity, paths), strict=True))
         for first, second in itertools.combinations(named, 2):
@@ -263,7 +240,7 @@ class _NamedDrives:
         await asyncio.gather(*(self._check(path, found[path], capacities[path]) for path in found))
         labels = {}
         for path, contents in found.items():
-            drives[path] = await self._take(path, contents, capacities[path])
+            drives[path] = self._describe(path, contents, capacities[path])
             if contents.serial is not None:
                 labels[drives[path].id] = Label(contents.serial, contents.format_number, contents.width)
         return [drives[path] for path in paths], labels
@@ -311,7 +288,7 @@ class _NamedDrives:
     def _require_own(self, path: Path, descriptor: int) -> None:
         if self._trust_volume and not stat.S_ISBLK(os.fstat(descriptor).st_mode):
             return
-        # A drive file that the user created has the umask's mode, until `_take` restricts the mode.
+        # A drive file that the user created has the umask's mode, until `_label` restricts the mode.
         require_own(path, descriptor, self._user, private=path.name == CARD_FILE)
 
     def _late_drives(self, paths: Sequence[Path], found: Mapping[Path, Contents]) -> dict[Path, Drive]:
@@ -379,17 +356,26 @@ class _NamedDrives:
         if contents.size:
             await inspection.require_no_foreign_data(path, scan=capacity > owned)
 
-    async def _take(self, path: Path, contents: Contents, capacity: int) -> Drive:
-        drive_id = contents.id
-        if drive_id is None:
-            with open_drive(path, create=not contents.size) as descriptor:
-                self._require_own(path, descriptor)
-                if not self._trust_volume:
-                    make_private(path, descriptor)
-                drive_id = await inspection.label_drive(path, descriptor=descriptor)
-            contents = await inspection.inspect_drive(path)
-        drive = Drive(path, drive_id, capacity, contents.direct, disk=contents.disk)
-        if path.is_block_device():  # noqa: ASYNC240
+    async def label_blank(self, drives: Sequence[Drive]) -> list[Drive]:
+        """Create and label the blank drives among the results of `find`, and return all drives."""
+        return [await self._label(drive) if drive.id in self._blank else drive for drive in drives]
+
+    async def _label(self, drive: Drive) -> Drive:
+        path = drive.path
+        with open_drive(path, create=not self._blank[drive.id].size) as descriptor:
+            self._require_own(path, descriptor)
+            if not self._trust_volume:
+                make_private(path, descriptor)
+            await inspection.label_drive(path, descriptor=descriptor, drive_id=drive.id)
+        contents = await inspection.inspect_drive(path)
+        return replace(drive, direct=contents.direct, disk=contents.disk)
+
+    def _describe(self, path: Path, contents: Contents, capacity: int) -> Drive:
+        direct = contents.direct if contents.size else has_direct_io(path)
+        drive = Drive(path, contents.id or inspection.new_drive_id(), capacity, direct, disk=contents.disk)
+        if contents.id is None:
+            self._blank[drive.id] = contents
+        if path.is_block_device():
             hardware_id = _attribute(path, "wwid", "device/wwid", "serial", "loop/backing_file")
             return replace(drive, is_device=True, hardware_id=hardware_id)
         mount = next(filter(os.path.ismount, path.parents))

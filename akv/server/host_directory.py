@@ -21,12 +21,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from akv.server.account import HOST_FILE, state_errors
-from akv.server.drive_list import DRIVES_FILE, saved_named_drives
 from akv.server.drive_plan import CARD_FILE
+from akv.server.earlier_directory import earlier_paths
 from akv.server.errors import ServerError
 from akv.server.inspection import inspect_drive
+from akv.server.saved_drives import DRIVES_FILE, saved_named_drives
 from controlplane.base.backoff import Deadline
-from controlplane.base.files import try_lock
+from controlplane.base.files import sync_path, try_lock
 from controlplane.base.server_paths import HOST_DIRECTORY_PREFIX, ServerPaths, user_paths
 from controlplane.base.trusted_paths import require_trusted
 
@@ -50,6 +51,9 @@ class _Heartbeat:
 def adopt_idle_directory(paths: ServerPaths, named: Sequence[Path] = ()) -> None:
     """If `paths` is the user's default and does not exist, rename another host's idle directory to it.
 
+    Failing that, rename the directory of version 1, whatever `named` is, because its clears must hold.
+    earlier_directory.py takes over if that is impossible too.
+
     If the directory exists, mark it as about to be used, so that no other host takes it. The call takes
     several seconds if another host's server was killed. A failure is ignored, and costs only cached blocks.
 
@@ -71,6 +75,10 @@ def adopt_idle_directory(paths: ServerPaths, named: Sequence[Path] = ()) -> None
                 if _fits(directory, named) and _rename_if_idle(directory, silent[directory], paths.state):
                     print(f"akv: this host continues with the idle cache of {directory}", file=sys.stderr)
                     return
+        if earlier := earlier_paths(paths):
+            with suppress(ServerError):
+                if _fits(earlier.state, ()) and _rename_if_idle(earlier.state, None, paths.state):
+                    print(f"akv: the cache in {earlier.state} has moved to {paths.state}", file=sys.stderr)
 
 
 def refuse_other_host(state: Path) -> None:
@@ -153,22 +161,28 @@ def _fits(directory: Path, named: Sequence[Path]) -> bool:
     return all(asyncio.run(inspect_drive(drive.path)).id == drive.id for drive in drives)
 
 
-def _rename_if_idle(directory: Path, last: _Heartbeat, target: Path) -> bool:
-    """Rename `directory` to `target`, unless it is in use. Return True if `target` exists afterwards."""
+def _rename_if_idle(directory: Path, last: _Heartbeat | None, target: Path) -> bool:
+    """Rename `directory` to `target`, unless it is in use. Return True if `target` exists afterwards.
+
+    `last` is None for a directory of version 1, which has no heartbeat and must not get one under its name.
+    """
     with ExitStack() as stack:
         # Take turns. Otherwise each of two processes could mistake the other's locks for a server's.
         stack.callback(os.close, _wait_for_lock(target.with_name(_ADOPTION_LOCK)))
         if target.exists():
             return True
-        if _read_heartbeat(directory) != last:
+        if last is not None and _read_heartbeat(directory) != last:
             return False
         for file in require_trusted(directory).glob("*.lock"):
             lock = try_lock(file)
             if lock is None:
                 return False
             stack.callback(os.close, lock)
-        os.close(_write_host_name(directory))
+        if last is not None:
+            os.close(_write_host_name(directory))
         directory.rename(target)
+        os.close(_write_host_name(target))
+        sync_path(target.parent)
     return True
 
 

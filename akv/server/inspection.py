@@ -12,7 +12,8 @@ import os
 import secrets
 import shutil
 import subprocess
-from contextlib import nullcontext
+from collections.abc import Sequence
+from contextlib import ExitStack, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -52,6 +53,20 @@ class Contents:
     capacity: int = 0
     data_at: int | None = None
     disk: str | None = None
+    other_format: str | None = None
+    aligned: bool = True
+    epoch: int = 0
+    watermark: int = 0
+    fits_rdma: bool = True
+    growth_limit: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Usage:
+    """The report of `akv-softcard count`."""
+
+    values: int
+    bytes: int
 
 
 async def inspect_drive(path: Path, *options: str, descriptor: int | None = None) -> Contents:
@@ -66,12 +81,29 @@ async def inspect_drive(path: Path, *options: str, descriptor: int | None = None
     return Contents(**json.loads(await _ask_card(path, "inspect", *options, descriptor=descriptor)))
 
 
-async def label_drive(path: Path, *options: str, descriptor: int | None = None) -> int:
-    """Write a new id to a blank drive, and return the id. See `inspect_drive` for arguments and errors.
+async def count_blocks(drives: Sequence[Path]) -> Usage:
+    """Count the blocks on all drives of one card. See `inspect_drive` for errors."""
+    with ExitStack() as stack:
+        others = [stack.enter_context(open_drive(path)) for path in drives[1:]]
+        command = (find_program("akv-softcard"), "count", _DRIVE, *map(str, map(descriptor_path, others)))
+        code, line = await _run(drives[0], *command, inherited=others)
+    if code != 0:
+        raise DriveUnavailableError(line.removeprefix("akv-softcard: "))
+    return Usage(**json.loads(line))
+
+
+def new_drive_id() -> int:
+    return secrets.randbits(52) + 1  # JSON tools keep integers exact up to 53 bits.
+
+
+async def label_drive(
+    path: Path, *options: str, descriptor: int | None = None, drive_id: int | None = None
+) -> int:
+    """Write a `new_drive_id` to a blank drive, and return it. See `inspect_drive` for arguments and errors.
 
     Later starts identify the drive by the id, even if its path changes.
     """
-    drive_id = secrets.randbits(52) + 1  # JSON tools keep integers exact up to 53 bits.
+    drive_id = drive_id or new_drive_id()
     await _ask_card(path, "label", str(drive_id), "--descriptor=0", *options, descriptor=descriptor)
     return drive_id
 
@@ -148,7 +180,9 @@ async def _ask_card(path: Path, command: str, *arguments: str, descriptor: int |
     return line
 
 
-async def _run(path: Path, *command: str, descriptor: int | None = None) -> tuple[int, str]:
+async def _run(
+    path: Path, *command: str, descriptor: int | None = None, inherited: Sequence[int] = ()
+) -> tuple[int, str]:
     """Run a command that accesses the drive as `_DRIVE`, and return its exit code and last output line.
 
     Raises:
@@ -161,7 +195,9 @@ async def _run(path: Path, *command: str, descriptor: int | None = None) -> tupl
     # Use Popen, because an asyncio subprocess must exit before its event loop closes, and this child may
     # hang.
     with open_drive(path) if descriptor is None else nullcontext(descriptor) as drive:
-        child = subprocess.Popen(command, stdin=drive, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)  # noqa: ASYNC220
+        child = subprocess.Popen(  # noqa: ASYNC220
+            command, stdin=drive, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, pass_fds=inherited
+        )
     assert child.stdout is not None
     os.set_blocking(child.stdout.fileno(), False)
     output = b""

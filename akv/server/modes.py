@@ -90,6 +90,7 @@ class Standalone(Mode):
         ]
         return {
             "storage_devices": devices,
+            "dynamic_devices": not devices,  # Only such a list may be empty.
             "dhchap_secret_file": str(self.secret_file),
             "thread_pool_size": budget.workers,
         }

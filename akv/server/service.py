@@ -54,7 +54,8 @@ async def serve(cards: Mapping[CardSpec, DriveAccess], options: ServerOptions, a
     # The stack stops the gateway before the cards, so that the stores in flight complete.
     async with AsyncExitStack() as stack:
         if cards:
-            await CardHost(options.paths.card_records).forget_other_cards([card.serial for card in cards])
+            serials = [*options.held_serials, *(card.serial for card in cards)]
+            await CardHost(options.paths.card_records).forget_other_cards(serials)
         server = Server(cards, options)
         stop, reload = stack.enter_context(signal_events())
         stack.push_async_callback(server.close)
@@ -62,7 +63,9 @@ async def serve(cards: Mapping[CardSpec, DriveAccess], options: ServerOptions, a
         if server.discovery:
             stack.push_async_callback(server.discovery.listeners.close)
             await server.discovery.listeners.open(path.traddr for path in server.listen_addresses(PEER_PORT))
-        server.clears.save()  # This may empty the cards, so it follows the checks that can refuse the start.
+        if not options.has_later_files:
+            # This may give up clears, so it follows the checks that can refuse the start.
+            server.clears.save()
         tasks = _start(stack, (card.keep_running() for card in server.cards))
         tasks += _start(stack, [_run_gateway(server, reload)])
         if server.mode.serves_api and (gateway := server.gateway):
@@ -143,7 +146,9 @@ async def _wait_started(server: Server) -> Snapshot:
         has_gateway = server.gateway is not None and not gateway_failed
         has_cards = len(broken) < len(server.cards)
         needed = all if server.mode.is_self_contained and server.cards else any
-        if not needed((has_gateway, has_cards)):
+        # A restart would not help a server whose cards all wait for a confirmation.
+        awaits_confirmation = server.options.unconfirmed and not server.cards and not gateway_failed
+        if not needed((has_gateway, has_cards)) and not awaits_confirmation:
             reasons = "".join(f"\n  {child.name}: {reason}" for child, reason in failed.items())
             fix = "see the log above" if gateway_failed else "correct this, or name other drives"
             raise ServerError(f"cannot start; {fix}{reasons}")

@@ -41,6 +41,14 @@ def has_fallocate(path: Path) -> bool:
     return True
 
 
+def has_direct_io(path: Path) -> bool:
+    """Return True if a new card's file at `path` would support direct I/O."""
+    with suppress(OSError), tempfile.NamedTemporaryFile(prefix=_PREFIX, dir=_directory_of(path)) as file:
+        os.close(os.open(f"/proc/self/fd/{file.fileno()}", os.O_RDONLY | os.O_DIRECT))
+        return True
+    return False
+
+
 def is_private(status: os.stat_result) -> bool:
     """Return True if a file belongs to this process's user, and no other user has access."""
     return status.st_uid == os.geteuid() and not status.st_mode & GROUP_AND_OTHERS

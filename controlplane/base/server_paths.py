@@ -14,6 +14,8 @@ from controlplane.base.user_namespace import is_mapped, unmapped_uid
 # The environment variable that sets `--dir` for the commands of `akv`.
 DIRECTORY_VARIABLE = "AKV_DIR"
 HOST_DIRECTORY_PREFIX = "server-"
+# The name of an ordinary user's directory in version 1, which akv/server/earlier_directory.py migrates.
+EARLIER_DIRECTORY = "server"
 _ENGINES_SOCKET = Path("engines/gateway.sock")
 
 

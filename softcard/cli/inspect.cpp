@@ -1,12 +1,20 @@
 #include "softcard/cli/inspect.hpp"
 
+#include <grp.h>
+#include <unistd.h>
+
 #include <algorithm>
+#include <future>
 #include <iostream>
 #include <nlohmann/json.hpp>
+#include <utility>
 
 #include "nvme/identify.hpp"
 #include "softcard/cli/options.hpp"
+#include "softcard/common/parallel_for.hpp"
 #include "softcard/store/drive.hpp"
+#include "softcard/store/recovery.hpp"
+#include "softcard/target/config.hpp"
 
 namespace akv::softcard {
 namespace {
@@ -30,6 +38,14 @@ std::optional<std::uint64_t> scan_from(const Drive& drive, std::uint64_t begin) 
   return drive.find_data(head_end, tail_begin, report);
 }
 
+// The account of a card can write anything to its drives, so root does not parse their logs. The calls fail
+// for an ordinary user, and for a root that has no other user to become.
+void become_nobody() {
+  constexpr uid_t nobody = 65534;
+  if (::setgroups(0, nullptr) != 0 || ::setresgid(nobody, nobody, nobody) != 0) return;
+  [[maybe_unused]] const int result = ::setresuid(nobody, nobody, nobody);
+}
+
 }  // namespace
 
 void inspect_drive(const std::filesystem::path& path, bool scan) {
@@ -44,7 +60,9 @@ void inspect_drive(const std::filesystem::path& path, bool scan) {
   if (drive.id() != 0) report["id"] = drive.id();
   if (const auto& label = drive.label()) {
     owned = drive.size();  // If the label is damaged, assume that the card owns the whole drive.
-    if (label->crc == superblock_crc(*label)) {
+    const bool is_other_version = label->version != kFileVersion;
+    if (is_other_version) report["other_format"] = describe_other_version(*label);
+    if (is_other_version || label->crc == superblock_crc(*label)) {
       owned = std::min(owned, label->capacity);
       check_serial(nvme::trimmed(label->serial));
       report["serial"] = nvme::trimmed(label->serial);
@@ -52,11 +70,32 @@ void inspect_drive(const std::filesystem::path& path, bool scan) {
       report["width"] = label->drives;
       report["capacity"] = label->capacity;
       if (label->align != kDirectAlign) report["direct"] = false;
+      report["aligned"] = label->align == kDirectAlign;
+      report["epoch"] = label->epoch;
+      report["watermark"] = label->watermark;
+      report["fits_rdma"] = label->max_value_bytes <= kMaxRdmaTransferBytes;
+      if (const auto limit = growth_limit(*label)) report["growth_limit"] = *limit;
     }
   }
   if (scan && !data_at) data_at = scan_from(drive, round_up(owned, kDirectAlign));
   if (data_at) report["data_at"] = *data_at;
   std::cout << report.dump() << "\n";
+}
+
+void count_card(const std::vector<std::filesystem::path>& paths) {
+  std::vector<std::unique_ptr<Drive>> drives;
+  drives.reserve(paths.size());
+  for (const auto& path : paths)
+    drives.push_back(std::make_unique<Drive>(path, Drive::OpenOptions{.read_only = true}));
+  become_nobody();
+  const CardFile file(read_only_set(std::move(drives)));
+  auto counting = std::async(kThreadIfPossible, count_values, std::cref(file));
+  std::uint64_t bytes_read = 0;
+  while (counting.wait_for(std::chrono::seconds(1)) == std::future_status::timeout) {
+    if (std::exchange(bytes_read, file.bytes_read()) != file.bytes_read()) std::cout << ".\n" << std::flush;
+  }
+  const ValueCount count = counting.get();
+  std::cout << nlohmann::ordered_json{{"values", count.values}, {"bytes", count.bytes}}.dump() << "\n";
 }
 
 void label_drive(const std::filesystem::path& path, std::uint64_t id, int descriptor, bool force) {

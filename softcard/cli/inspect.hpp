@@ -1,9 +1,10 @@
-// The `inspect` and `label` commands, which `akv serve` uses to examine a drive's contents and to claim a
-// blank drive.
+// The `inspect`, `count` and `label` commands, which `akv serve` uses to examine a drive's contents and to
+// claim a blank drive.
 #pragma once
 
 #include <cstdint>
 #include <filesystem>
+#include <vector>
 
 namespace akv::softcard {
 
@@ -13,11 +14,19 @@ namespace akv::softcard {
 // of drives) and `capacity`. `data_at` is the offset of foreign data, if any was found. `disk` is the
 // name of the drive's Disk, if that is known.
 //
+// These fields tell whether a card keeps its values: `epoch`, `watermark`, `aligned` (for direct I/O),
+// `fits_rdma`, and `growth_limit` if there is one. `other_format` is the result of describe_other_version().
+//
 // Without `scan`, only the first block is read. With `scan`, the space that no card owns is also searched for
 // data. During the search, the current offset is printed on its own line every second.
 //
 // Throws std::runtime_error if the drive cannot be read.
 void inspect_drive(const std::filesystem::path& path, bool scan);
+
+// Prints one line of JSON with the number of `values` on all drives of one card, and their `bytes`. Until
+// then, a dot is printed on its own line every second in which the drives have delivered data. The card may
+// be running. Throws std::runtime_error if the drives cannot be read.
+void count_card(const std::vector<std::filesystem::path>& paths);
 
 // Writes a label that gives the drive `id` but assigns it to no card. Throws std::runtime_error if the drive
 // is in use, or is not blank and `force` is false. See Drive::OpenOptions for `descriptor`.

@@ -53,6 +53,8 @@ struct ServeArguments {
   std::vector<std::pair<std::string, std::string>> absent_drives;
   std::chrono::seconds::rep drive_wait_s{kDefaultDriveWait.count()};
   bool reuse_drives{false};
+  std::vector<std::string> discard_tokens;
+  std::vector<std::uint64_t> discarded_formats;
   std::uint64_t epoch{0};
   std::string watermark_file;
   bool direct{false};
@@ -123,14 +125,23 @@ void add_drive_options(CLI::App& serve, ServeArguments& arguments) {
       ->capture_default_str();
   serve
       .add_flag("--reuse-drives", arguments.reuse_drives,
-                "Also format a --file that belongs to another card, unless that card is running")
+                "Also accept a --file that belongs to another card, unless that card is running")
       ->needs(file);
-  serve.add_option("--epoch", arguments.epoch, "Start empty unless the previous run had the same number")
+  serve
+      .add_option("--discard-blocks", arguments.discard_tokens,
+                  "Confirm the one change for which a refused start has printed this token")
+      ->type_name("TOKEN")
+      ->delimiter(',');
+  serve
+      .add_option("--discarded-format", arguments.discarded_formats,
+                  "For a supervisor: start empty on drives with this format number")
+      ->needs(file);
+  serve.add_option("--epoch", arguments.epoch, "Serve no values that were stored with another number")
       ->needs(file)
       ->capture_default_str();
   serve
       .add_option("--watermark-file", arguments.watermark_file,
-                  "Start empty if the number in this file is lower than during the previous run")
+                  "Serve no values if the number in this file is lower than during the previous run")
       ->needs(file);
   serve.add_flag("--direct", arguments.direct, "Bypass the page cache (O_DIRECT); requires --file");
   serve
@@ -288,6 +299,7 @@ void add_forget(CLI::App& app, ForgetArguments& arguments) {
 
 struct DriveArguments {
   std::string path;
+  std::vector<std::string> paths;
   bool scan{false};
   int descriptor{-1};
   bool force{false};
@@ -298,6 +310,8 @@ void add_drive_commands(CLI::App& app, DriveArguments& arguments) {
   auto& inspect = *app.add_subcommand("inspect", "Describe a drive and its label as JSON");
   inspect.add_option("path", arguments.path, "File or block device")->required();
   inspect.add_flag("--scan", arguments.scan, "Also search the space that no card owns for other data");
+  auto& count = *app.add_subcommand("count", "Count the values on the drives of one card, as JSON");
+  count.add_option("paths", arguments.paths, "All files or block devices of the card")->required();
   auto& label =
       *app.add_subcommand("label", "Give a blank drive an ID, by which `akv serve` finds the drive");
   label.add_option("path", arguments.path, "File or block device")->required();
@@ -399,6 +413,8 @@ ServeOptions to_options(const ServeArguments& arguments) {
   check_serial(arguments.serial);
   check_nqn(arguments.nqn);
   ServeOptions options{.card = {}, .listen = listen_addresses(arguments), .state_dir = arguments.state_dir};
+  options.discard_tokens = arguments.discard_tokens;
+  options.discarded_formats = arguments.discarded_formats;
   auto& card = options.card;
   card.id = arguments.id;
   card.serial = arguments.serial;
@@ -578,6 +594,7 @@ int main(int argc, char** argv) {
     return run([&] { control_card(ctl.state_dir, ctl.id, control_line(ctl.command, ctl.words)); });
   if (app.got_subcommand("forget")) return run([&] { forget_card(forget.state_dir, forget.serial); });
   if (app.got_subcommand("inspect")) return run([&] { inspect_drive(drive.path, drive.scan); });
+  if (app.got_subcommand("count")) return run([&] { count_card(drive_paths(drive.paths)); });
   if (app.got_subcommand("label"))
     return run([&] { label_drive(drive.path, drive.id, drive.descriptor, drive.force); });
   if (serve.print_min_memory)

@@ -19,6 +19,7 @@
 #include "base/events.hpp"
 #include "base/reactor.hpp"
 #include "base/release.hpp"
+#include "softcard/cli/confirmation.hpp"
 #include "softcard/cli/control.hpp"
 #include "softcard/cli/memory_plan.hpp"
 #include "softcard/cli/options.hpp"
@@ -165,19 +166,24 @@ std::optional<std::uint64_t> read_watermark(const CardConfig& card) {
   return std::ifstream(card.watermark_file) >> watermark ? watermark : 0;
 }
 
-CardFileSpec file_spec_of(const CardConfig& card, FaultInjector& faults) {
-  return {.paths = card.files,
-          .serial = card.serial,
-          .capacity = card.capacity,
-          .max_value_bytes = card.max_value_bytes,
-          .max_keys = card.max_keys,
-          .direct = card.direct,
-          .faults = &faults,
-          .supplied = card.supplied,
-          .drive_wait = card.drive_wait,
-          .reuse_drives = card.reuse_drives,
-          .epoch = card.epoch,
-          .watermark = read_watermark(card)};
+CardFileSpec file_spec_of(const CardConfig& card, const ServeOptions& options, FaultInjector& faults) {
+  CardFileSpec spec{.paths = card.files,
+                    .serial = card.serial,
+                    .capacity = card.capacity,
+                    .max_value_bytes = card.max_value_bytes,
+                    .max_keys = card.max_keys,
+                    .direct = card.direct,
+                    .faults = &faults,
+                    .supplied = card.supplied,
+                    .drive_wait = card.drive_wait,
+                    .reuse_drives = card.reuse_drives,
+                    .epoch = card.epoch,
+                    .watermark = read_watermark(card),
+                    .discarded_formats = options.discarded_formats};
+  spec.before_discard = [spec, tokens = options.discard_tokens](const std::vector<Loss>& losses) {
+    require_confirmation(spec, losses, tokens);
+  };
+  return spec;
 }
 
 Storage open_storage(const CardConfig& card, const CardFileSpec& spec) {
@@ -314,20 +320,16 @@ void log_ready(const CardConfig& card, const Address& address, const Store& stor
              {"keys", store.stats().keys}});
 }
 
-}  // namespace
-
-std::uint64_t min_card_memory(const CardConfig& card) {
-  return min_memory_limit(card, std::ranges::any_of(card.files, is_on_tmpfs));
-}
-
-void serve_card(const ServeOptions& options) {
+// Runs the card. `refusal` is the change that the card has refused, if any, and becomes a warning in its
+// record.
+void run_card(const ServeOptions& options, const std::optional<DriveProblem>& refusal) {
   tune_malloc();
   const CardConfig card = fit_process_limits(options);
   const CardRegistration registration(options.state_dir, record_of(card, {}));
   Reactor reactor;
   StopSignals signals(reactor, kShutdownTimeout);
   FaultInjector faults;
-  const auto spec = file_spec_of(card, faults);
+  const auto spec = file_spec_of(card, options, faults);
   auto opened = wait_for_storage(card, spec, registration, signals);
   if (!opened) return;
   Storage& storage = *opened;
@@ -342,7 +344,9 @@ void serve_card(const ServeOptions& options) {
        .fault = [&](const std::string& arguments) { return handle_fault_command(faults, arguments); }});
   // The drives' health is published in the card's record, so that `list` never has to query a card.
   const auto publish = [&](const DriveReport& report) {
-    registration.publish(serving_record(card, addresses, storage, report));
+    auto record = serving_record(card, addresses, storage, report);
+    if (refusal) record.drive_warnings.push_back(*refusal);
+    registration.publish(record);
   };
   publish({});
   std::optional<DriveMonitor> monitor;
@@ -364,6 +368,38 @@ void serve_card(const ServeOptions& options) {
   target.copier().stop();     // The deadline must also cover a copy that a client's memory has stalled.
   signals.cancel_deadline();  // freeing a large card's memory is slow, but cannot hang
   log_event(Level::info, "stopped", {{"id", card.id}, {"serial", card.serial}});
+}
+
+// Lists the card as failed until a stop signal arrives.
+void stay_stopped(const ServeOptions& options, const DriveProblem& refusal) {
+  auto record = record_of(options.card, {});
+  set_failed_drives(record, {refusal});
+  Reactor reactor;
+  const StopSignals signals(reactor, kShutdownTimeout);
+  const CardRegistration registration(options.state_dir, record);
+  reactor.run();
+}
+
+}  // namespace
+
+std::uint64_t min_card_memory(const CardConfig& card) {
+  return min_memory_limit(card, std::ranges::any_of(card.files, is_on_tmpfs));
+}
+
+void serve_card(const ServeOptions& options) {
+  try {
+    run_card(options, std::nullopt);
+  } catch (const UnconfirmedLoss& error) {
+    if (!options.card.supplied.empty() || !is_unattended()) throw;
+    log_event(Level::error, "change_unconfirmed", {{"reason", error.what()}});
+    const Loss& loss = error.losses().front();
+    const DriveProblem refusal{loss.drives.front().string(), error.what()};
+    try {
+      run_card(previous_layout(options, loss), refusal);
+    } catch (const UnconfirmedLoss&) {
+      stay_stopped(options, refusal);
+    }
+  }
 }
 
 }  // namespace akv::softcard

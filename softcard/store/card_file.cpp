@@ -57,6 +57,8 @@ CardFile::CardFile(const CardFileSpec& spec)
       faults_(spec.faults),
       ring_(IoRing::create(set_.drives.size())) {}
 
+CardFile::CardFile(DriveSet set) : set_(std::move(set)), disk_bytes_(0), direct_(false), faults_(nullptr) {}
+
 bool CardFile::is_readable() const noexcept {
   return std::ranges::all_of(set_.drives, &Drive::is_readable);
 }

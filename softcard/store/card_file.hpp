@@ -26,6 +26,8 @@ class CardFile {
  public:
   // Throws like open_drive_set().
   explicit CardFile(const CardFileSpec& spec);
+  // Takes the result of read_only_set(), and supports only the blocking reads.
+  explicit CardFile(DriveSet set);
 
   [[nodiscard]] const Superblock& superblock() const noexcept { return set_.layout; }
   [[nodiscard]] const DriveSet& drive_set() const noexcept { return set_; }

@@ -137,10 +137,24 @@ Superblock plan_layout(const CardFileSpec& spec, std::size_t drives) {
   return plan;
 }
 
+bool is_discarded(const Superblock& label, const CardFileSpec& spec) {
+  return std::ranges::count(spec.discarded_formats, label.format_number) > 0;
+}
+
+std::string describe_other_version(const Superblock& label) {
+  return std::string(label.version > kFileVersion ? "a later" : "an unsupported") +
+         " release wrote the card in format " + std::to_string(label.version) +
+         ", and this release reads format " + std::to_string(kFileVersion);
+}
+
+std::optional<std::uint64_t> growth_limit(const Superblock& label) noexcept {
+  if (label.segment_bytes >= kLargeSegmentBytes) return std::nullopt;
+  return (kMaxSmallSegments + 1) * label.segment_bytes;
+}
+
 std::optional<std::string> reason_to_format(const Superblock& found, std::uint64_t file_bytes,
                                             const CardFileSpec& spec) {
-  if (found.version != kFileVersion)
-    return "the format version changed" + from_to(found.version, kFileVersion);
+  if (found.version != kFileVersion) return describe_other_version(found);
   if (!is_intact(found)) return "the superblock is damaged";
   if (found.epoch != spec.epoch) return "it may hold blocks whose clear was given up";
   if (spec.watermark && found.watermark > *spec.watermark) return "it may hold blocks whose clear was lost";
@@ -148,11 +162,12 @@ std::optional<std::string> reason_to_format(const Superblock& found, std::uint64
     return "the file was truncated" + from_to(found.file_bytes(), file_bytes) + " bytes";
   if (spec.direct && found.align != kDirectAlign) return "the records are not aligned for --direct";
   if (spec.max_value_bytes < found.max_value_bytes)
-    return "--max-value was lowered" + from_to(found.max_value_bytes, spec.max_value_bytes);
-  const auto segments = segments_in(spec.capacity, found);
-  if (segments < found.segments) return "--capacity was lowered";
-  if (segments > kMaxSmallSegments * found.drives && found.segment_bytes < kLargeSegmentBytes)
+    return "--max-value was lowered" + from_to(found.max_value_bytes, spec.max_value_bytes) +
+           ", as it is by a first RDMA address";
+  if (segments_in(spec.capacity, found) < found.segments) return "--capacity was lowered";
+  if (const auto limit = growth_limit(found); limit && spec.capacity > std::max(*limit, found.capacity))
     return "the segments are too small to grow" + from_to(found.capacity, spec.capacity) + " bytes";
+  if (is_discarded(found, spec)) return "its blocks were discarded";
   return std::nullopt;
 }
 

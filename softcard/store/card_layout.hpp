@@ -32,6 +32,8 @@ struct SyncLimits {
   std::uint32_t spare_segments{1};     // segments that a full card erases in advance
 };
 
+struct Loss;
+
 struct CardFileSpec {
   std::vector<std::filesystem::path> paths;  // 1 to kMaxDrives files or block devices, in any order
   std::string serial;
@@ -55,6 +57,11 @@ struct CardFileSpec {
   // Called repeatedly with the unavailable drives while the card waits for them, and with an empty list when
   // the wait is over. The callback may throw to abort the wait.
   std::function<void(const std::vector<DriveProblem>&)> on_waiting{};
+  // The format numbers of drives whose values the user has given up. The card starts empty on such drives.
+  std::vector<std::uint64_t> discarded_formats{};
+  // Called with the results of find_losses(), if any, before the card changes a drive. The callback may throw
+  // to keep the values.
+  std::function<void(const std::vector<Loss>&)> before_discard{};
 };
 
 // The drives that were formatted together.
@@ -81,6 +88,15 @@ struct Membership {
 // Returns the layout of a new card, without salt and CRC. Throws std::runtime_error if the capacity is too
 // small.
 [[nodiscard]] Superblock plan_layout(const CardFileSpec& spec, std::size_t drives);
+
+[[nodiscard]] bool is_discarded(const Superblock& label, const CardFileSpec& spec);
+
+// Returns a clause that says which release wrote a label whose version is not kFileVersion.
+[[nodiscard]] std::string describe_other_version(const Superblock& label);
+
+// Returns the capacity per drive to which a card with this intact label can grow and keep its values, or
+// nullopt if there is no limit.
+[[nodiscard]] std::optional<std::uint64_t> growth_limit(const Superblock& label) noexcept;
 
 // Returns the reason why one of the card's drives must be reformatted to match `spec`, or nullopt if the
 // drive can keep its values. `found` is the drive's untrusted label, and `file_bytes` is the drive's size.

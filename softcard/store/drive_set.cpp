@@ -13,6 +13,7 @@
 
 #include "base/events.hpp"
 #include "nvme/identify.hpp"
+#include "softcard/store/loss.hpp"
 
 namespace akv::softcard {
 namespace {
@@ -47,7 +48,7 @@ std::unique_ptr<Drive> open_usable(const std::filesystem::path& path, const Card
                              "; use that --serial, another --file, or --reuse-drives to empty that card");
   }
   drive->require_no_remote_card();
-  if (spec.paths.size() == 1) return drive;
+  if (spec.paths.size() == 1 || (label && label->version != kFileVersion)) return drive;
   // Check now that the drive can be formatted. If the check fails, the card can start on its other drives.
   drive->require_writable();
   if (!label) drive->require_space(plan_layout(spec, spec.paths.size()).file_bytes());
@@ -106,6 +107,9 @@ class Candidate {
   // Returns nullopt for a blank drive, and for another card's drive.
   [[nodiscard]] std::optional<Superblock> label() const {
     return drive_ && drive_->label() && has_serial(*drive_->label(), spec_) ? drive_->label() : std::nullopt;
+  }
+  [[nodiscard]] FoundDrive found() const {
+    return drive_ ? FoundDrive{path_, drive_->label(), drive_->size()} : FoundDrive{path_, std::nullopt};
   }
   [[nodiscard]] DriveProblem problem() const {
     if (supplied_ && supplied_->descriptor < 0) return {path_.string(), supplied_->absence};
@@ -179,6 +183,7 @@ class DriveSearch {
       open_all(kReopenInterval, /*create=*/false);
     }
     if (has_waited && spec_.on_waiting) spec_.on_waiting({});
+    report_losses();
     if (count(Candidate::State::absent_file) > 0) open_all(DriveHealth::kHangTimeout, /*create=*/true);
     if (count(Candidate::State::usable) == 0) candidates_.front().throw_problem();
   }
@@ -209,6 +214,17 @@ class DriveSearch {
       labels.push_back(candidate.label());
     }
     newest_ = find_newest_set(labels);
+  }
+
+  void report_losses() const {
+    if (!spec_.before_discard) return;
+    std::vector<FoundDrive> drives;
+    for (const std::size_t index : usable_candidates())
+      drives.push_back(candidates_[index].found());
+    for (const Candidate& candidate : candidates_) {
+      if (candidate.state() == Candidate::State::absent_file) drives.push_back(candidate.found());
+    }
+    if (const auto losses = find_losses(drives, spec_); !losses.empty()) spec_.before_discard(losses);
   }
 
   [[nodiscard]] std::size_t count(Candidate::State state) const {
@@ -414,6 +430,22 @@ DriveSet open_drive_set(const CardFileSpec& spec) {
   prepare(set, search.newest(), spec);
   for (std::size_t position = 0; position < set.drives.size(); ++position)
     set.drives[position]->join(set.layout, position, spec.faults);
+  return set;
+}
+
+DriveSet read_only_set(std::vector<std::unique_ptr<Drive>> drives) {
+  std::vector<std::optional<Superblock>> labels;
+  labels.reserve(drives.size());
+  for (const auto& drive : drives)
+    labels.push_back(drive->label());
+  const Membership found = find_newest_set(labels);
+  if (!found.is_whole() || found.drives != drives.size())
+    throw std::runtime_error("the drives do not form one card; name all drives of the card, and no others");
+  DriveSet set{.layout = found.label, .drives = {}, .unused = {}};
+  for (const std::size_t index : found.members) {
+    drives[index]->join(set.layout, set.drives.size(), nullptr);
+    set.drives.push_back(std::move(drives[index]));
+  }
   return set;
 }
 

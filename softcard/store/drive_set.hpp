@@ -23,8 +23,12 @@ struct DriveSet {
 // drives, and starts empty if the drives still differ.
 //
 // Throws std::runtime_error if no drive is usable, or if a drive of a new card is in use or holds other data,
-// and std::system_error on I/O errors.
+// and std::system_error on I/O errors. `spec.before_discard` may throw too.
 [[nodiscard]] DriveSet open_drive_set(const CardFileSpec& spec);
+
+// Forms a card from drives that were opened with `read_only`, in any order. Throws std::runtime_error unless
+// they are all drives of one card.
+[[nodiscard]] DriveSet read_only_set(std::vector<std::unique_ptr<Drive>> drives);
 
 // Formats the drives whose positions are not in `dropped` as an empty card. The new labels exclude the
 // dropped drives from the card's next start. The card that is running on `set` must not serve afterwards.

@@ -319,4 +319,23 @@ void recover(CardFile& file, SegmentManager& segments, RecordIndex& index, LogWr
   Recovery(file, segments, index, writer).run();
 }
 
+ValueCount count_values(const CardFile& file) {
+  const Superblock& layout = file.superblock();
+  const auto found = find_segments(file);
+  std::atomic<std::uint64_t> values{0};
+  std::atomic<std::uint64_t> bytes{0};
+  parallel_for(found.size(), threads_for(found.size(), file), [&](std::size_t number) {
+    SegmentInfo segment = found[number].info;
+    segment.record_bytes = bytes_before(layout.segment_bytes, layout);
+    auto table = LogReader(file).list_records(segment);
+    drop_stale(table, segment, layout);
+    for (const TableEntry& record : table) {
+      if (record.kind != RecordKind::value) continue;
+      ++values;
+      bytes += record.value_bytes;
+    }
+  });
+  return {values, bytes};
+}
+
 }  // namespace akv::softcard

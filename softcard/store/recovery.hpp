@@ -15,4 +15,13 @@ inline constexpr const char* kDriveRemedy =
 // Logs its progress. Throws std::system_error if a segment's header cannot be read.
 void recover(CardFile& file, SegmentManager& segments, RecordIndex& index, LogWriter& writer);
 
+struct ValueCount {
+  std::uint64_t values{0};
+  std::uint64_t bytes{0};
+};
+
+// Counts the values that recover() would find, without an index and without writing. The count is too high if
+// a crash has lost stale marks. Throws like recover().
+[[nodiscard]] ValueCount count_values(const CardFile& file);
+
 }  // namespace akv::softcard

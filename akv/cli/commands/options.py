@@ -81,3 +81,11 @@ def parse_path(text: str) -> Path:
 def parse_decimal(value: str | float) -> float:
     """Parse a plain decimal number. Invalid text returns NaN, which fails every range check."""
     return float(value) if re.fullmatch(r"\d*\.?\d+", str(value)) else math.nan
+
+
+def discard_blocks_option() -> Any:
+    return typer.Option(
+        metavar="TOKEN",
+        help="Confirm the one change of drives, capacity or peers for which akv has printed this token. "
+        "Separate the tokens of several servers by commas.",
+    )

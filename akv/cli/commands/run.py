@@ -17,6 +17,7 @@ from akv_client.attach.launcher import check_launch, prepare_command
 from akv.cli.commands.errors import exit_on_error
 from akv.cli.commands.options import (
     MAX_SIZE,
+    discard_blocks_option,
     gateway_directory_option,
     gateway_socket_option,
     parse_path,
@@ -33,7 +34,7 @@ from controlplane.base.trusted_paths import make_trusted_directory, resolve_trus
 
 
 @exit_on_error(ServerError)
-def run(
+def run(  # noqa: PLR0913
     command: Annotated[
         list[str],
         typer.Argument(
@@ -59,6 +60,7 @@ def run(
             "Space to use of each drive, such as 500G. Default: as in the last run, or as for `akv serve`.",
         ),
     ] = None,
+    discard_blocks: Annotated[str | None, discard_blocks_option()] = None,
     option_words: Annotated[
         list[str] | None,
         typer.Option(
@@ -91,7 +93,7 @@ def run(
     options = parse_option_words(option_words or [])
     if "socket" in options:
         raise AttachError("name the gateway's socket with --socket, not with --option")
-    space = CacheSpace([drive.absolute() for drive in drives or []], capacity)
+    space = CacheSpace([drive.absolute() for drive in drives or []], capacity, discard_blocks)
     if space.is_given and (print_docker or "port" in options):
         other = "--print-docker" if print_docker else "the option port"
         raise AttachError(f"{other} needs a running `akv serve`, so give the drives and --capacity to that")

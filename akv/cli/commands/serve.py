@@ -16,7 +16,14 @@ from typing import Annotated
 import typer
 
 from akv.cli.commands.errors import EXIT_INTERRUPTED, exit_on_error
-from akv.cli.commands.options import MAX_SIZE, file_option, parse_decimal, parse_path, size_option
+from akv.cli.commands.options import (
+    MAX_SIZE,
+    discard_blocks_option,
+    file_option,
+    parse_decimal,
+    parse_path,
+    size_option,
+)
 from akv.cli.commands.serve_output import announce, print_cards, require_a_card, warn_of_trial_files
 from akv.cli.local.cluster import check_directory_name
 from akv.cli.local.process import LocalClusterError
@@ -28,18 +35,16 @@ from akv.server.account import (
     prepare_state,
     state_errors,
 )
-from akv.server.automatic.client import lock_directory
+from akv.server.automatic.client import is_automatic, lock_directory
 from akv.server.card import DEFAULT_DRIVE_WAIT
 from akv.server.components import CardAddress, ServerOptions
+from akv.server.confirmation import UnconfirmedChangeError
 from akv.server.drive_access import DriveAccess, LocalDrives
 from akv.server.drive_files import TRUST_VARIABLE
 from akv.server.drive_format import format_devices
 from akv.server.drive_list import (
-    DRIVES_FILE,
     MIN_CAPACITY,
-    choose_cards,
     refuse_typos,
-    remove_unused_trial,
     unavailable_drives,
 )
 from akv.server.drive_plan import CardSpec
@@ -50,8 +55,11 @@ from akv.server.modes import ClusterMember, choose_mode
 from akv.server.opener import start_opener
 from akv.server.peers.discovery import PeerSettings
 from akv.server.peers.secret import CREATE_ADVICE, PeerSecret
+from akv.server.saved_drives import DRIVES_FILE
 from akv.server.settings import SYSTEM_CONFIG, ClusterHost, SettingsSource, names_cards
 from akv.server.signals import exit_on_stop
+from akv.server.start_plan import DriveRequest, StartPlan, StartPlanner
+from akv.server.unattended import is_unattended
 from akv.server.validation import Baseline, require_runnable
 from controlplane.base.addresses import AddressError, canonical_address, canonical_host
 from controlplane.base.config.errors import ConfigError
@@ -93,7 +101,7 @@ def _parse_card_address(text: str) -> CardAddress:
     return CardAddress("rdma" if text.startswith("rdma://") else "tcp", host)
 
 
-@exit_on_error(ServerError, OpenerLostError, ProgramNotFoundError, ConfigError)
+@exit_on_error(ServerError, UnconfirmedChangeError, OpenerLostError, ProgramNotFoundError, ConfigError)
 def serve(  # noqa: PLR0913
     named_drives: Annotated[
         list[Path] | None,
@@ -110,11 +118,12 @@ def serve(  # noqa: PLR0913
         size_option(
             MIN_CAPACITY,
             MAX_SIZE,
-            "Space to use of each drive, such as 500G or 1.5T. A card that shrinks starts empty. "
+            "Space to use of each drive, such as 500G or 1.5T. "
             "Default: all of a device, half of a directory's free space (up to 64G without fallocate), or a "
             "quarter of the free space in DIR, up to 64G.",
         ),
     ] = None,
+    discard_blocks: Annotated[str | None, discard_blocks_option()] = None,
     trust_volume: Annotated[
         bool,
         typer.Option(
@@ -263,6 +272,9 @@ def serve(  # noqa: PLR0913
             "--automatic", hidden=True, help="For `akv run`, whose supervisor holds the lock of DIR."
         ),
     ] = False,
+    unattended: Annotated[
+        bool, typer.Option("--unattended", hidden=True, help="For an `akv run` that a service has started.")
+    ] = False,
     serial_seed: Annotated[
         str | None,
         typer.Option(hidden=True, help="For storage pods: derive new cards' serials from this unique name."),
@@ -322,24 +334,22 @@ def serve(  # noqa: PLR0913
     # files are created with an explicit mode.
     os.umask(0o022)
 
-    def choose() -> list[CardSpec]:
+    usable = [path for path in named_drives or [] if path not in options.unavailable_drives]
+    # The supervisor of an automatic server has none of the engine's surroundings, so `akv run` decides.
+    unattended = not prepare and (unattended or (is_unattended() and not automatic))
+    tokens = [token.strip() for token in (discard_blocks or "").split(",")]
+    request = DriveRequest(usable, capacity, drives_per_card, serial_seed, trust_volume, tokens, unattended)
+
+    def planner() -> StartPlanner:
         if (prepare or cluster_dir) and not named_drives and not (paths.state / DRIVES_FILE).exists():
             raise ServerError(f"{'--prepare' if prepare else '--cluster-dir'} needs the drives; name them")
-        usable = [path for path in named_drives or [] if path not in options.unavailable_drives]
-        cards = choose_cards(
-            usable,
-            capacity,
-            paths.state,
-            width=drives_per_card,
-            user=user,
-            serial_seed=serial_seed,
-            trust_volume=trust_volume,
-        )
-        if not prepare:  # During --prepare, a running server may still need the file.
-            remove_unused_trial(paths.state, cards)
-        if named_drives:
-            warn_of_trial_files(paths, cards)
-        return cards
+        return StartPlanner(request, options, user)
+
+    def choose() -> StartPlan:
+        plan = planner().prepare() if prepare else planner().plan()
+        if named_drives and not plan.options.unconfirmed:
+            warn_of_trial_files(paths, plan.cards)
+        return plan
 
     if not prepare and not cluster_dir:  # The restrictions on the path apply only to the gateway's sockets.
         _check_socket_directory(paths.runtime)
@@ -349,9 +359,9 @@ def serve(  # noqa: PLR0913
     prepare_state(paths, user)
     refuse_other_host(paths.state)
     if prepare:
-        print_cards(choose())
+        print_cards(choose().cards)
         return
-    with nullcontext() if automatic else _lock(paths):
+    with nullcontext() if automatic else _lock(paths, before_takeover=lambda: planner().check()):
         cards_are_optional = names_cards(chosen) and not named_drives
         on_start = require_a_card if automatic else announce
         _run_server(options, user, choose, on_start, cards_are_optional=cards_are_optional)
@@ -427,7 +437,7 @@ def _format(devices: Sequence[Path]) -> None:
 def _run_server(
     options: ServerOptions,
     user: pwd.struct_passwd | None,
-    choose: Callable[[], list[CardSpec]],
+    choose: Callable[[], StartPlan],
     on_start: service.Announce,
     *,
     cards_are_optional: bool,
@@ -445,10 +455,10 @@ def _run_server(
             # Check the settings first, because `choose` may save a list or a size that empties a card.
             baseline = Baseline.before_start(paths, options.group, options.settings)
             require_runnable(options.source.file, options.settings, baseline)
-        cards: list[CardSpec] = []
+        plan = StartPlan([], options)
         with _tolerate_failure("Starting without cards", when=cards_are_optional):
-            cards = choose() if options.mode.runs_cards else []
-        asyncio.run(service.serve(_access_drives(cards, user, options), options, on_start))
+            plan = choose()
+        asyncio.run(service.serve(_access_drives(plan.cards, user, options), plan.options, on_start))
     print("Stopped. The drives keep their blocks.")
 
 
@@ -521,7 +531,9 @@ def _access_drives(
 
 
 @contextmanager
-def _lock(paths: ServerPaths) -> Iterator[None]:
+def _lock(paths: ServerPaths, *, before_takeover: Callable[[], None]) -> Iterator[None]:
+    if is_automatic(paths):
+        before_takeover()  # A refusal must come before the engines' server is stopped.
     lock = lock_directory(paths)
     if lock is None:
         raise ServerError(f"`akv serve` is already running in {paths.state}; stop it or pass another --dir")

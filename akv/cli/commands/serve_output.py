@@ -43,7 +43,10 @@ def warn_of_trial_files(paths: ServerPaths, cards: Sequence[CardSpec]) -> None:
     for file in (str(directory / CARD_FILE) for directory in directories):
         if os.path.isfile(file) and os.path.realpath(file) not in listed:
             size = format_bytes(os.path.getsize(file))
-            print(f"Note:    A trial left a cache file of {size}. To remove the file: rm {shlex.quote(file)}")
+            print(
+                f"Note:    A trial left a cache file of {size}. To use its blocks, name it as the drive. To "
+                f"remove the file: rm {shlex.quote(file)}"
+            )
 
 
 def announce(server: Server, snapshot: Snapshot) -> None:
@@ -59,8 +62,7 @@ def announce(server: Server, snapshot: Snapshot) -> None:
         for drive in state.drives:
             print(f"  Drive: {drive.name}  {drive.text}")
     _print_network(server, snapshot)
-    if server.clears.given_up:
-        print(f"Note:    {server.clears.given_up.text}; {REPEAT_ADVICE}")
+    _print_notes(server)
     if server.endpoint.address:
         print(f"Metrics: http://{server.endpoint.address}/metrics")
     problems = snapshot.gateway.problems if snapshot.gateway else {}
@@ -83,6 +85,13 @@ def _print_network(server: Server, snapshot: Snapshot) -> None:
         print(f"Peers:   {', '.join(server.mode.peers.names)} (they must reach this server's TCP {ports})")
     for finding in check_encryption(server, snapshot):
         print(f"Network: {finding.text}")
+
+
+def _print_notes(server: Server) -> None:
+    if server.clears.given_up:
+        print(f"Note:    {server.clears.given_up.text}; {REPEAT_ADVICE}")
+    if change := server.options.unconfirmed:
+        print(f"Note:    This start has left untouched {change.loss}. To discard them, add {change.option}")
 
 
 def require_a_card(_server: Server, snapshot: Snapshot) -> None:

@@ -10,9 +10,10 @@ from pathlib import Path
 
 from akv.cli.launch.gateway_socket import GatewayChoice, paths_of, warn_if_unreachable
 from akv.server.automatic.client import ensure_server, join_server
-from akv.server.drive_list import saved_cards
 from akv.server.drive_plan import CARD_FILE, CardSpec
 from akv.server.errors import ServerError
+from akv.server.saved_drives import saved_cards
+from akv.server.unattended import is_unattended
 from controlplane.base.programs import python_module
 from controlplane.base.server_paths import ServerPaths, default_paths
 from controlplane.base.units import format_bytes
@@ -20,10 +21,11 @@ from controlplane.base.units import format_bytes
 
 @dataclass(frozen=True, slots=True)
 class CacheSpace:
-    """The values of `--drive`, as absolute paths, and of `--capacity`, in bytes per drive."""
+    """The values of `--drive`, as absolute paths, of `--capacity`, in bytes, and of `--discard-blocks`."""
 
     drives: Sequence[Path]
     capacity: int | None
+    tokens: str | None = None
 
     @property
     def is_given(self) -> bool:
@@ -44,7 +46,13 @@ def provide_gateway(choice: GatewayChoice, space: CacheSpace) -> None:
         _print_location(saved_cards(paths.state))
         return
     if space.is_given:
-        _compare_with_server(paths, space)
+        try:
+            _compare_with_server(paths, space)
+        except ServerError as error:
+            # The server may have refused the same options of another engine, and a restart would not help.
+            if not is_unattended():
+                raise
+            print(f"akv: warning: {error}", file=sys.stderr)
     warn_if_unreachable(gateway)
 
 
@@ -52,6 +60,10 @@ def _ensure_server(paths: ServerPaths, space: CacheSpace) -> bool:
     options = [] if paths == default_paths() else [f"--dir={paths.state}"]
     if space.capacity:
         options.append(f"--capacity={space.capacity}")
+    if space.tokens:
+        options.append(f"--discard-blocks={space.tokens}")
+    if is_unattended():
+        options.append("--unattended")
     command = python_module("akv.cli", "serve", "--automatic", *options, *space.drives)
     return ensure_server(paths, command, space.drives)
 

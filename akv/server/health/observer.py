@@ -35,6 +35,8 @@ async def observe(server: Server) -> Snapshot:
     if server.reload_error is not None:
         remedy = "correct the settings and reload again; the previous settings remain in effect"
         alarms.append(Alarm("warning", "reload-failed", socket.gethostname(), server.reload_error, remedy))
+    if server.options.unconfirmed is not None:
+        alarms.append(server.options.unconfirmed.alarm(socket.gethostname()))
     listing = CardCollector(reading, server.card_list.failures)
     sharing = None
     if discovery := server.discovery:

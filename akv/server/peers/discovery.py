@@ -46,6 +46,8 @@ _FIRST_RETRY_SECONDS = 0.1
 _EARLY_ADOPTION_SECONDS = 0.5
 # Holds the `PeerGroup` in which a peer last answered this server.
 MET_PEERS_FILE = "has_met_peers"
+# Holds the addresses of the peers' names. Every version has this file once it has run with `--peers`.
+ADDRESSES_FILE = "peers.json"
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +78,7 @@ class Discovery:
     """
 
     def __init__(self, settings: PeerSettings, cards: Sequence[Card], state_dir: Path) -> None:
-        self.names = PeerNames(settings.names, state_dir / "peers.json")
+        self.names = PeerNames(settings.names, state_dir / ADDRESSES_FILE)
         self.peers: Sequence[Peer] = ()
         self.clears: ClearTable | None = None
         self.has_asked = False

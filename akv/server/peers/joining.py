@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import secrets
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from akv.server.peers.discovery import MET_PEERS_FILE, PeerSettings
+from akv.server.peers.discovery import ADDRESSES_FILE, MET_PEERS_FILE, PeerSettings
 from controlplane.base.files import write_atomically
 from controlplane.base.logging import get_logger
 from dataplane.saved_generations import GenerationsFile, PeerGroup, SavedGenerations
@@ -40,33 +41,65 @@ class GivenUpClears:
             return "this server emptied its cards, because its saved clears were damaged"
         if not self.namespaces:
             return "this server emptied its cards, because they may hold blocks that a cluster has cleared"
+        return (
+            f"this server emptied its cards, because it had cleared {self._names} without its present peers"
+        )
+
+    @property
+    def obstacle(self) -> str:
+        """A clause that says why the server's blocks cannot be shared with the peers."""
+        cleared = f"this server's clears of {self._names}" if self.namespaces else "this server's clears"
+        return f"the peers of --peers do not know {cleared}"
+
+    @property
+    def _names(self) -> str:
         names = ", ".join(self.namespaces[:_MAX_NAMED])
         if len(self.namespaces) > _MAX_NAMED:
             names += f" and {len(self.namespaces) - _MAX_NAMED} more"
-        return f"this server emptied its cards, because it had cleared {names} without its present peers"
+        return names
 
 
 class StartingClears:
     """Adapts the saved clears to the server's peers, or to their absence. Nothing changes until `save`.
 
+    Args:
+        saved: The clears to start from, if they are not those in `state_dir`.
+
     Attributes:
         given_up: The clears that the server gives up at this start, or None.
+        are_damaged: The clears were damaged since the server's last start.
     """
 
-    def __init__(self, state_dir: Path, peers: PeerSettings | None, *, in_cluster: bool = False) -> None:
+    def __init__(
+        self,
+        state_dir: Path,
+        peers: PeerSettings | None,
+        *,
+        in_cluster: bool = False,
+        saved: SavedGenerations | None = None,
+    ) -> None:
         self._file = GenerationsFile(state_dir)
         self._met_peers = state_dir / MET_PEERS_FILE
         self._served_cluster = state_dir / SERVED_CLUSTER_FILE
         self._in_cluster = in_cluster
-        self._saved, _ = self._file.read()
+        self._addresses = state_dir / ADDRESSES_FILE
+        in_file, is_unreadable = self._file.read()
+        self._saved = saved or in_file
+        # A start with peers replaces lost clears, so a server that is still sharing has lost them since.
+        is_sharing = in_file.group is not None and in_file.group.left_with is None
+        self.are_damaged = in_file.lost is not None and (is_unreadable or is_sharing)
         self._obsolete: list[Path] = []
         self.given_up: GivenUpClears | None = None
         self._state = self._join(peers) if peers else _leave(self._saved)
 
     @property
+    def epoch(self) -> int:
+        return self._state.card_epoch
+
+    @property
     def card_options(self) -> list[str]:
-        """The options with which a card starts empty if it may hold blocks whose clear is gone."""
-        options = [f"--epoch={self._state.card_epoch}"]
+        """The options with which a card serves nothing if it may hold blocks whose clear is gone."""
+        options = [f"--epoch={self.epoch}"]
         if not self._in_cluster:  # A cluster keeps its clears in etcd, where they outlive the host's files.
             options.append(f"--watermark-file={self._file.watermark}")
         return options
@@ -92,7 +125,12 @@ class StartingClears:
         saved = self._saved
         group = peers.group
         kept = {}
-        if saved.group and self._is_same_group(saved.group, group):
+        own = saved.own
+        if saved.version == 1 and self._had_peer_among(group):
+            # Version 1 shared all of its clears, and recorded neither its group nor who had made a clear.
+            kept = saved.clears
+            own = frozenset()
+        elif saved.group and self._is_same_group(saved.group, group):
             kept = saved.clears if saved.group.left_with is None else saved.group.left_with
         else:
             self._obsolete.append(self._met_peers)
@@ -102,10 +140,16 @@ class StartingClears:
             self.given_up = GivenUpClears(sorted(private), were_damaged=saved.lost is not None)
         return SavedGenerations(
             clears=kept,
-            own=saved.own & kept.keys(),
+            own=own & kept.keys(),
             group=group,
             card_epoch=secrets.randbits(63) if self.given_up else saved.card_epoch,
         )
+
+    def _had_peer_among(self, group: PeerGroup) -> bool:
+        try:
+            return not group.names.isdisjoint(json.loads(self._addresses.read_bytes()))
+        except (OSError, ValueError, TypeError):
+            return False
 
     def _is_same_group(self, before: PeerGroup, now: PeerGroup) -> bool:
         """Return True if `now` is still the server's group. Either the secret or the names may change.

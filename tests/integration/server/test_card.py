@@ -12,9 +12,10 @@ import pytest
 from akv.server import child
 from akv.server.card import CardHost
 from akv.server.drive_access import DrivesChangedError, LocalDrives, Request
-from akv.server.drive_list import DRIVES_FILE, MIN_CAPACITY, choose_cards
+from akv.server.drive_list import MIN_CAPACITY, choose_cards
 from akv.server.drive_plan import CardSpec
 from akv.server.errors import ServerError
+from akv.server.saved_drives import DRIVES_FILE
 from tests.support.akv_command import START_TIMEOUT
 from tests.support.server_drives import POLL_SECONDS, drive_file, start_cards, supervised, wait_outcome
 from tests.support.waiting import eventually

@@ -1,0 +1,110 @@
+"""The file in which a server saves its drives and cards."""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from pydantic import TypeAdapter, ValidationError
+
+from akv.server.account import state_errors
+from akv.server.drive_plan import CARD_FILE, CardSpec, Drive
+from akv.server.errors import ServerError
+from controlplane.base.files import write_atomically
+from controlplane.base.nvme import DEFAULT_DRIVES_PER_CARD
+from controlplane.base.server_paths import EARLIER_DIRECTORY
+from controlplane.base.trusted_paths import require_trusted, resolve_trusted
+
+DRIVES_FILE = "drives.json"
+# Version 1 has only the fields `drives_per_card` and `cards`.
+DRIVES_VERSION = 2
+
+
+@dataclass(frozen=True, slots=True)
+class DriveList:
+    """The content of `DRIVES_FILE`.
+
+    Attributes:
+        unavailable: The files of the named drives that were only placeholders, and so are in no card.
+        discarded: The format numbers of cards whose blocks the user has given up. The confirmation is saved,
+            because the installer confirms a change that only the unit's next start carries out.
+        lost_clears: The format numbers of cards that have seen a clear which the server lacks. The watermark
+            cannot show that any more once a later clear has raised it.
+    """
+
+    drives_per_card: int
+    cards: list[CardSpec]
+    unavailable: tuple[Path, ...] = ()
+    discarded: tuple[int, ...] = ()
+    lost_clears: tuple[int, ...] = ()
+    version: int = 1
+
+    @property
+    def drives(self) -> list[Drive]:
+        return [drive for card in self.cards for drive in card.drives]
+
+
+_FILE_FORMAT = TypeAdapter(DriveList)
+
+
+@state_errors()
+def load_drives(state: Path, *, strict: bool = False) -> DriveList:
+    """Return the saved list, which is empty if there is none, or if it is corrupt and `strict` is False."""
+    path = require_trusted(state / DRIVES_FILE)
+    try:
+        saved = _FILE_FORMAT.validate_json(path.read_bytes())
+    except (FileNotFoundError, ValidationError) as error:
+        if strict and isinstance(error, ValidationError):
+            raise ServerError(
+                f"{path} is corrupt; to keep the blocks, name the drives again with the same options"
+            ) from error
+        return DriveList(DEFAULT_DRIVES_PER_CARD, [], version=DRIVES_VERSION)
+    directory = resolve_trusted(state)
+    cards = [
+        replace(card, drives=tuple(_follow_move(drive, directory) for drive in card.drives))
+        for card in saved.cards
+    ]
+    return replace(saved, cards=cards)
+
+
+def save_drives(state: Path, drives: DriveList) -> None:
+    """Save the list durably, in this release's version. Raises OSError if the file cannot be written."""
+    content = _FILE_FORMAT.dump_json(replace(drives, version=DRIVES_VERSION), indent=2)
+    with suppress(FileNotFoundError):
+        if (state / DRIVES_FILE).read_bytes() == content:
+            return
+    write_atomically(state / DRIVES_FILE, content, 0o644)
+
+
+def is_later_list(state: Path) -> bool:
+    """Return True if a later release has written the list."""
+    with state_errors(), suppress(FileNotFoundError, ValueError, KeyError, TypeError):
+        return bool(json.loads(require_trusted(state / DRIVES_FILE).read_bytes())["version"] > DRIVES_VERSION)
+    return False
+
+
+def saved_cards(state: Path) -> list[CardSpec]:
+    """Return the cards of the last run, which may still be running."""
+    return load_drives(state).cards
+
+
+def saved_named_drives(state: Path) -> list[Drive]:
+    """Return the drives of the last run, without the default file."""
+    return [drive for drive in load_drives(state).drives if not is_default_file(drive)]
+
+
+def is_default_file(drive: Drive) -> bool:
+    """Recognise the default file without its path, which changes if the state directory is moved."""
+    return not drive.is_device and drive.mount is None
+
+
+def _follow_move(drive: Drive, state: Path) -> Drive:
+    """Correct the path of a file that has moved together with the state directory."""
+    if is_default_file(drive):
+        return replace(drive, path=state / CARD_FILE)
+    earlier = state.with_name(EARLIER_DIRECTORY)
+    if drive.path.is_relative_to(earlier) and not earlier.exists():
+        return replace(drive, path=state / drive.path.relative_to(earlier))
+    return drive
