@@ -144,9 +144,9 @@ test-cuda: setup ## vLLM's CUDA build with production models at full size, on st
 test-fallback: setup ## The README's commands in a second clone, as an ordinary user on the fallback toolchain
 	@$(BIN)/python -m pytest -v tests/fallback
 
-test-upgrade: setup ## Build the last release, and test its clients, gateways, cards and hosts against the current code
+test-upgrade: setup ## Build earlier releases, open their stored data, and mix the last one's programs with the current code
 	@tools/build-last-release
-	@AKV_LAST_RELEASE=build/last-release $(BIN)/python -m pytest -v -k upgrade_and_ tests/integration/upgrade tests/e2e/upgrade
+	@AKV_LAST_RELEASE=build/releases/last $(BIN)/python -m pytest -v -k upgrade_and_ tests/integration/upgrade tests/e2e/upgrade
 
 asan: setup ## C++ tests under AddressSanitizer and UndefinedBehaviorSanitizer
 	@tools/native-tests asan

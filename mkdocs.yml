@@ -51,6 +51,7 @@ nav:
       - operate/status.md
       - operate/clustercli.md
       - operate/cache-stats.md
+      - operate/drives.md
       - operate/endurance.md
       - operate/cluster.md
       - operate/upgrade.md

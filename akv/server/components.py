@@ -223,6 +223,8 @@ class Server:
         ]
         if self.options.allow_plain_tcp:
             options.append("--allow-plain-tcp")
+        if self.options.unconfirmed is not None:  # The cluster service learns of the change from the card.
+            options.append(f"--unconfirmed-change={self.options.unconfirmed.token}")
         if self.budget.card_spare_memory is not None:
             memory = self._min_memory[spec] + index_memory + self.budget.card_spare_memory
             options.append(f"--memory-limit={memory}")

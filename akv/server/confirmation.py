@@ -16,7 +16,6 @@ from akv.server.errors import ServerError
 from akv.server.inspection import Contents, Usage, count_blocks, inspect_drive
 from akv.server.losses import Inventory, Loss
 from controlplane.base.units import format_bytes
-from controlplane.model.alarms import Alarm
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,12 +33,6 @@ class Change:
     @property
     def option(self) -> str:
         return f"--discard-blocks {self.token}"
-
-    def alarm(self, host: str) -> Alarm:
-        """Return the alarm of a server that has started without making the change."""
-        text = f"the server has left untouched {self.loss}"
-        remedy = f"to discard them, restart with {self.option}; to keep them, undo the change"
-        return Alarm("warning", "change-unconfirmed", host, text, remedy)
 
 
 class UnconfirmedChangeError(Exception):

@@ -111,6 +111,15 @@ def stored_cards(saved: DriveList, found: Inventory) -> Iterator[StoredCard]:
             yield StoredCard(guess, {}, awaited, card)
 
 
+def dropped_drives(saved: DriveList, planned: DriveList, found: Inventory) -> tuple[int, ...]:
+    """Return the value of `DriveList.dropped` for the planned list."""
+    dropped = set(saved.dropped)
+    for stored in stored_cards(saved, found):
+        if stored.listed and stored.is_whole:
+            dropped |= stored.listed.drive_ids - stored.drive_ids
+    return tuple(sorted(dropped - {drive.id for drive in planned.drives}))
+
+
 def _includes(card: CardSpec, label: Contents, drive_ids: set[int]) -> bool:
     return card.serial == label.serial and drive_ids <= card.drive_ids and label.width <= len(card.drives)
 
@@ -133,9 +142,7 @@ def _loss_of(stored: StoredCard, saved: DriveList, planned: DriveList, condition
         return Loss(stored, Cause.OTHER_FORMAT, stored.label.other_format)
     if stored.found and _lacks_clears(stored.label, saved, conditions):
         cause = Cause.REPAIR if stored.listed and conditions.has_damaged_clears else Cause.LOST_CLEARS
-        return Loss(
-            stored, cause, "some may have been cleared, and the server's directory has no record of it"
-        )
+        return Loss(stored, cause, "the server's directory lacks a clear that their card has seen")
     if not _keeps_drives(stored, card):
         cause = Cause.REPAIR if stored.listed and _is_repair(saved, planned) else Cause.DRIVES
         return Loss(stored, cause, "the drives of their card change")
@@ -160,15 +167,15 @@ def _keeps_drives(stored: StoredCard, card: CardSpec) -> bool:
 
 
 def _is_repair(saved: DriveList, planned: DriveList) -> bool:
-    """Return True if the user names the same paths as before, but other drives are at some of these paths."""
+    """Return True if the lists differ only in repaired drives, and in other drives at the same paths."""
     before = {drive.id: drive for drive in saved.drives}
     after = {drive.id: drive for drive in planned.drives}
     departed = {drive.path for drive in saved.drives if drive.id not in after}
-    arrived = {drive.path for drive in planned.drives if drive.id not in before}
+    arrived = {drive.path for drive in planned.drives if drive.id not in (*before, *saved.dropped)}
     has_same_paths = {*departed, *saved.unavailable} == {*arrived, *planned.unavailable}
     has_same_sizes = all(before[kept].capacity == after[kept].capacity for kept in before.keys() & after)
     has_same_options = has_same_sizes and saved.drives_per_card == planned.drives_per_card
-    return bool(departed or arrived) and has_same_paths and has_same_options
+    return before.keys() != after.keys() and has_same_paths and has_same_options
 
 
 def _layout_change(stored: StoredCard, card: CardSpec, conditions: Conditions) -> str | None:

@@ -28,6 +28,7 @@ class DriveList:
 
     Attributes:
         unavailable: The files of the named drives that were only placeholders, and so are in no card.
+        dropped: The ids of the drives that had failed when they left the list. They may return once repaired.
         discarded: The format numbers of cards whose blocks the user has given up. The confirmation is saved,
             because the installer confirms a change that only the unit's next start carries out.
         lost_clears: The format numbers of cards that have seen a clear which the server lacks. The watermark
@@ -37,6 +38,7 @@ class DriveList:
     drives_per_card: int
     cards: list[CardSpec]
     unavailable: tuple[Path, ...] = ()
+    dropped: tuple[int, ...] = ()
     discarded: tuple[int, ...] = ()
     lost_clears: tuple[int, ...] = ()
     version: int = 1

@@ -23,7 +23,7 @@ from akv.server.drive_list import choose_cards, remove_empty_default_file
 from akv.server.drive_plan import CARD_FILE, CardSpec
 from akv.server.earlier_directory import EarlierDirectory
 from akv.server.later_files import later_state_files, reset_clears, reset_state_files, write_version
-from akv.server.losses import Cause, Conditions, Inventory, Loss, find_losses, stored_cards
+from akv.server.losses import Cause, Conditions, Inventory, Loss, dropped_drives, find_losses, stored_cards
 from akv.server.modes import ClusterMember, Standalone
 from akv.server.peers.joining import StartingClears
 from akv.server.previous_layout import previous_cards
@@ -180,12 +180,12 @@ class StartPlanner:
             reviews.append(review)
             if not dry_run:
                 self._inherit_clears(planned)
-            # The drives that do not answer may still have formats that were given up.
-            is_complete = all(drive.path in review.found for drive in saved.drives)
-            discarded = (
-                review.discarded if is_complete else tuple(sorted({*review.discarded, *saved.discarded}))
+            return replace(
+                planned,
+                dropped=dropped_drives(saved, planned, review.found),
+                discarded=_still_discarded(saved, review),
+                lost_clears=_lost_clears(saved, review),
             )
-            return replace(planned, discarded=discarded, lost_clears=_lost_clears(saved, review))
 
         request = self.request
         cards = choose_cards(
@@ -288,6 +288,14 @@ def _raise_if_refused(review: _Review) -> None:
     """Refuse the start, unless only the cards of other releases are at stake. Those are not started."""
     if review.change and any(loss.cause is not Cause.OTHER_FORMAT for loss in review.refused):
         raise _RefusedError(review.change, review)
+
+
+def _still_discarded(saved: DriveList, review: _Review) -> tuple[int, ...]:
+    """Return the formats that this start discards, and the earlier ones that may be on an awaited drive."""
+    if all(drive.path in review.found for drive in saved.drives):
+        return review.discarded
+    unseen = set(saved.discarded) - {contents.format_number for contents in review.found.values()}
+    return tuple(sorted({*review.discarded, *unseen}))
 
 
 def _lost_clears(saved: DriveList, review: _Review) -> tuple[int, ...]:

@@ -39,6 +39,7 @@ class ListedCard:
             A stopped card with an error is waiting for that drive.
         drive_warnings: Warnings about slow, full or unused drives, at most one per drive.
         failed_drives: The paths of the drives that `drive_error` describes.
+        unconfirmed_change: The token of `--discard-blocks` for a change that the card has started without.
     """
 
     device: str
@@ -50,6 +51,7 @@ class ListedCard:
     drive_error: str | None = None
     drive_warnings: tuple[DriveWarning, ...] = ()
     failed_drives: frozenset[str] = frozenset()
+    unconfirmed_change: str | None = None
 
 
 def drive_error_text(text: str) -> str:
@@ -133,7 +135,10 @@ def _parse_card(record: Any) -> ListedCard:
     drive_warnings = _parse_drive_warnings(record.get("drive_warnings") or [])
     failed = record.get("failed_drives")
     failed_drives = frozenset(map(str, failed) if isinstance(failed, list) else ())
-    return ListedCard(device, serial, nqn, uuid, state, paths, drive_error, drive_warnings, failed_drives)
+    token = drive_error_text(str(record["unconfirmed_change"])) if record.get("unconfirmed_change") else None
+    return ListedCard(
+        device, serial, nqn, uuid, state, paths, drive_error, drive_warnings, failed_drives, token
+    )
 
 
 def parse_card_list(text: str) -> tuple[ListedCard, ...]:

@@ -60,6 +60,13 @@ def drive_alarms(serial: str, warnings: Iterable[DriveWarning]) -> Iterator[Alar
         yield Alarm("warning", f"drive-{warning.state}", serial, text, remedy)
 
 
+def change_alarm(host: str, token: str, kept: str = "the blocks that its log names") -> Alarm:
+    """Return the alarm of a host that has started without a change, which would have discarded `kept`."""
+    text = f"the server has left untouched {kept}"
+    remedy = f"to discard them, restart with --discard-blocks {token}; to keep them, undo the change"
+    return Alarm("warning", "change-unconfirmed", host, text, remedy)
+
+
 class RejectedIdentities:
     """Alarms about callers that claimed a name or address already in use. Times are monotonic seconds."""
 

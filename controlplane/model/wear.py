@@ -26,7 +26,7 @@ class Reading:
 
     capacity_bytes: int
     used_bytes: int
-    drive_bytes: int
+    drive_bytes: int = field(default=0, kw_only=True)  # The earliest saved histories lack this field.
     rated_dwpd: float
     written_bytes: int
     stored_bytes: int = 0

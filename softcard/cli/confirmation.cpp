@@ -81,7 +81,7 @@ void require_confirmation(const CardFileSpec& spec, std::span<const Loss> losses
   const auto fix = spec.supplied.empty()
                        ? "to confirm this change, add --discard-blocks " + token
                        : "restart `akv serve`, which then prints the --discard-blocks option";
-  throw UnconfirmedLoss("this start would discard " + lost + "; the drives are untouched; " + fix,
+  throw UnconfirmedLoss("this start would discard " + lost + "; the drives are untouched; " + fix, token,
                         {losses.begin(), losses.end()});
 }
 

@@ -15,12 +15,14 @@ namespace akv::softcard {
 // The message says what would be lost, and how to confirm the change.
 class UnconfirmedLoss : public std::runtime_error {
  public:
-  UnconfirmedLoss(const std::string& message, std::vector<Loss> losses)
-      : std::runtime_error(message), losses_(std::move(losses)) {}
+  UnconfirmedLoss(const std::string& message, std::string token, std::vector<Loss> losses)
+      : std::runtime_error(message), token_(std::move(token)), losses_(std::move(losses)) {}
 
+  [[nodiscard]] const std::string& token() const noexcept { return token_; }
   [[nodiscard]] const std::vector<Loss>& losses() const noexcept { return losses_; }
 
  private:
+  std::string token_;
   std::vector<Loss> losses_;
 };
 

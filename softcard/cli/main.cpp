@@ -55,6 +55,7 @@ struct ServeArguments {
   bool reuse_drives{false};
   std::vector<std::string> discard_tokens;
   std::vector<std::uint64_t> discarded_formats;
+  std::string unconfirmed_change;
   std::uint64_t epoch{0};
   std::string watermark_file;
   bool direct{false};
@@ -136,6 +137,8 @@ void add_drive_options(CLI::App& serve, ServeArguments& arguments) {
       .add_option("--discarded-format", arguments.discarded_formats,
                   "For a supervisor: start empty on drives with this format number")
       ->needs(file);
+  serve.add_option("--unconfirmed-change", arguments.unconfirmed_change,
+                   "For a supervisor: report this token of --discard-blocks in the card's record");
   serve.add_option("--epoch", arguments.epoch, "Serve no values that were stored with another number")
       ->needs(file)
       ->capture_default_str();
@@ -415,6 +418,7 @@ ServeOptions to_options(const ServeArguments& arguments) {
   ServeOptions options{.card = {}, .listen = listen_addresses(arguments), .state_dir = arguments.state_dir};
   options.discard_tokens = arguments.discard_tokens;
   options.discarded_formats = arguments.discarded_formats;
+  if (!arguments.unconfirmed_change.empty()) options.unconfirmed_change = arguments.unconfirmed_change;
   auto& card = options.card;
   card.id = arguments.id;
   card.serial = arguments.serial;
@@ -479,6 +483,8 @@ void print_cards(const std::string& state_dir, bool json) {
     std::printf("%-16s %-20s %-8s %-24s %s\n", card.id.c_str(), card.serial.c_str(), state_of(card),
                 address.c_str(), card.nqn.c_str());
     if (card.drive_error) std::printf("  drive failed: %s\n", card.drive_error->c_str());
+    if (card.unconfirmed_change)
+      std::printf("  a change awaits --discard-blocks %s\n", card.unconfirmed_change->c_str());
     for (const auto& warning : card.drive_warnings)
       std::printf("  drive %s: %s\n", warning.drive.c_str(), warning.reason.c_str());
   }

@@ -320,9 +320,7 @@ void log_ready(const CardConfig& card, const Address& address, const Store& stor
              {"keys", store.stats().keys}});
 }
 
-// Runs the card. `refusal` is the change that the card has refused, if any, and becomes a warning in its
-// record.
-void run_card(const ServeOptions& options, const std::optional<DriveProblem>& refusal) {
+void run_card(const ServeOptions& options) {
   tune_malloc();
   const CardConfig card = fit_process_limits(options);
   const CardRegistration registration(options.state_dir, record_of(card, {}));
@@ -345,7 +343,7 @@ void run_card(const ServeOptions& options, const std::optional<DriveProblem>& re
   // The drives' health is published in the card's record, so that `list` never has to query a card.
   const auto publish = [&](const DriveReport& report) {
     auto record = serving_record(card, addresses, storage, report);
-    if (refusal) record.drive_warnings.push_back(*refusal);
+    record.unconfirmed_change = options.unconfirmed_change;
     registration.publish(record);
   };
   publish({});
@@ -374,6 +372,7 @@ void run_card(const ServeOptions& options, const std::optional<DriveProblem>& re
 void stay_stopped(const ServeOptions& options, const DriveProblem& refusal) {
   auto record = record_of(options.card, {});
   set_failed_drives(record, {refusal});
+  record.unconfirmed_change = options.unconfirmed_change;
   Reactor reactor;
   const StopSignals signals(reactor, kShutdownTimeout);
   const CardRegistration registration(options.state_dir, record);
@@ -388,16 +387,17 @@ std::uint64_t min_card_memory(const CardConfig& card) {
 
 void serve_card(const ServeOptions& options) {
   try {
-    run_card(options, std::nullopt);
+    run_card(options);
   } catch (const UnconfirmedLoss& error) {
     if (!options.card.supplied.empty() || !is_unattended()) throw;
     log_event(Level::error, "change_unconfirmed", {{"reason", error.what()}});
     const Loss& loss = error.losses().front();
-    const DriveProblem refusal{loss.drives.front().string(), error.what()};
+    auto previous = previous_layout(options, loss);
+    previous.unconfirmed_change = error.token();
     try {
-      run_card(previous_layout(options, loss), refusal);
+      run_card(previous);
     } catch (const UnconfirmedLoss&) {
-      stay_stopped(options, refusal);
+      stay_stopped(previous, {loss.drives.front().string(), error.what()});
     }
   }
 }

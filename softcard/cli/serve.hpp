@@ -15,9 +15,10 @@ struct ServeOptions {
   CardConfig card;
   std::vector<Address> listen;  // at least one
   std::filesystem::path state_dir;
-  std::optional<std::uint64_t> memory_limit{};     // bytes
-  std::vector<std::string> discard_tokens{};       // see require_confirmation()
-  std::vector<std::uint64_t> discarded_formats{};  // see CardFileSpec
+  std::optional<std::uint64_t> memory_limit{};      // bytes
+  std::vector<std::string> discard_tokens{};        // see require_confirmation()
+  std::vector<std::uint64_t> discarded_formats{};   // see CardFileSpec
+  std::optional<std::string> unconfirmed_change{};  // see CardRecord
 };
 
 // Serves until SIGTERM, SIGINT or the "stop" control command, then syncs the store. Logs "ready" once hosts

@@ -95,6 +95,8 @@ CardRecord from_json(const Json& json) {
                     .addresses = {},
                     .running = false};
   if (json.contains("drive_error")) record.drive_error = json.at("drive_error").get<std::string>();
+  if (json.contains("unconfirmed_change"))
+    record.unconfirmed_change = json.at("unconfirmed_change").get<std::string>();
   record.failed_drives = json.value("failed_drives", std::vector<std::string>{});
   for (const auto& warning : json.value("drive_warnings", Json::array()))
     record.drive_warnings.push_back({warning.at("drive"), warning.at("reason"), warning.value("slow", false),
@@ -125,6 +127,7 @@ void read_record(const fs::path& directory, const fs::path& path, CardList& list
     record.running = running;
     if (!running) {
       record.drive_error.reset();
+      record.unconfirmed_change.reset();
       record.failed_drives.clear();
       record.drive_warnings.clear();
     }
@@ -175,6 +178,7 @@ Json to_json(const CardRecord& record) {
             {"uuid", record.uuid},
             {"addresses", addresses}};
   if (record.drive_error) json["drive_error"] = *record.drive_error;
+  if (record.unconfirmed_change) json["unconfirmed_change"] = *record.unconfirmed_change;
   if (!record.failed_drives.empty()) json["failed_drives"] = record.failed_drives;
   for (const auto& [drive, reason, slow, full] : record.drive_warnings)
     json["drive_warnings"].push_back({{"drive", drive}, {"reason", reason}, {"slow", slow}, {"full", full}});

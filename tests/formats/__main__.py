@@ -10,18 +10,28 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.formats import card, etcd, keys, values, wire
+from tests.formats import backup, card, clears, directory, drives, etcd, keys, values, wire
 from tests.formats.recording import Format, load
 
-FORMATS = (wire.FORMAT, values.FORMAT, card.FORMAT, etcd.FORMAT, *keys.FORMATS)
+FORMATS = (
+    wire.FORMAT,
+    values.FORMAT,
+    card.FORMAT,
+    etcd.FORMAT,
+    backup.FORMAT,
+    directory.FORMAT,
+    drives.FORMAT,
+    clears.FORMAT,
+    *keys.FORMATS,
+)
 
 
-def record(kind: Format, directory: Path) -> bool:
+def record(kind: Format, folder: Path) -> bool:
     """Write the recording unless there is one, and return False if that one differs."""
-    recording = kind.record(directory)
+    recording = kind.record(folder)
     if kind.file.exists():
         return bool(load(kind.file)["exact"] == recording["exact"])
-    kind.file.write_text(json.dumps(recording, indent=1) + "\n", encoding="utf-8")
+    kind.file.write_text(json.dumps(recording | kind.sample(), indent=1) + "\n", encoding="utf-8")
     print(f"recorded {kind.file.name}")
     return True
 
@@ -29,8 +39,8 @@ def record(kind: Format, directory: Path) -> bool:
 def main() -> None:
     refusals = []
     for kind in FORMATS:
-        with tempfile.TemporaryDirectory(prefix="akv-") as directory:
-            if not record(kind, Path(directory)):
+        with tempfile.TemporaryDirectory(prefix="akv-") as folder:
+            if not record(kind, Path(folder)):
                 refusals.append(f"not overwritten: {kind.advice}")
     sys.exit("\n".join(refusals) or 0)
 

@@ -5,12 +5,14 @@ from __future__ import annotations
 import base64
 import hashlib
 import lzma
+import struct
 from collections.abc import Sequence
 from pathlib import Path
 
 from tests.formats.recording import Format, Recording, constant, declarations
 from tests.support.addresses import LoopbackNet
 from tests.support.softcard import Card
+from tools.vectors.envelope import crc32c
 
 HEADER = "softcard/store/file_format.hpp"
 MAX_VALUE = 1 << 17
@@ -39,6 +41,17 @@ def unpack(files: Sequence[str], directory: Path) -> list[Path]:
         path.touch(0o600)
         path.write_bytes(lzma.decompress(base64.b64decode(packed)))
     return paths
+
+
+def set_version(file: Path, version: int) -> None:
+    """Change the format version in a drive's label."""
+    with file.open("r+b") as drive:
+        label = bytearray(drive.read(256))
+        struct.pack_into("<I", label, 8, version)
+        struct.pack_into("<I", label, 68, 0)
+        struct.pack_into("<I", label, 68, crc32c(bytes(label)))
+        drive.seek(0)
+        drive.write(label)
 
 
 def _record_layout(directory: Path, drives: int, options: Sequence[str]) -> Recording:

@@ -14,7 +14,7 @@ from typing import Any
 from controlplane import store
 from controlplane.base.version import package_version
 from controlplane.store.codec import Codec
-from tests.formats.recording import Format, Recording
+from tests.formats.recording import Format, Recording, without_prose
 from tests.support.paths import REPO_ROOT
 
 
@@ -29,18 +29,6 @@ class _Sample:
     missing: int | None = None
 
 
-def _without_prose(node: Any, *, is_fields: bool = False) -> Any:
-    if isinstance(node, list):
-        return [_without_prose(item) for item in node]
-    if not isinstance(node, dict):
-        return node
-    return {
-        key: _without_prose(value, is_fields=key == "properties" and not is_fields)
-        for key, value in node.items()
-        if is_fields or key not in {"title", "description"}
-    }
-
-
 def _records() -> dict[str, Any]:
     """Return the JSON schema of every type that has a `Codec`, in whichever module that is."""
     for file in (*REPO_ROOT.glob("controlplane/**/*.py"), *REPO_ROOT.glob("akv/fleet/**/*.py")):
@@ -49,7 +37,7 @@ def _records() -> dict[str, Any]:
     records = {}
     for codec in (item for item in gc.get_objects() if type(item) is Codec):
         if codec.record_type.__module__.startswith(("controlplane.", "akv.fleet.")):
-            records[codec.record_type.__name__] = _without_prose(codec.json_schema())
+            records[codec.record_type.__name__] = without_prose(codec.json_schema())
     return dict(sorted(records.items()))
 
 

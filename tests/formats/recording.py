@@ -29,12 +29,14 @@ class Format:
         how_to_raise: Completes "raise ..." in the message of a failed test.
         record: Observes the present programs, in an empty folder. The result under the key `exact` is the
             same in every run.
+        sample: Returns further entries for a new recording, which take too long to make in every test run.
     """
 
     name: str
     version: str
     how_to_raise: str
     record: Callable[[Path], Recording]
+    sample: Callable[[], Recording] = dict
 
     @property
     def file(self) -> Path:
@@ -55,6 +57,19 @@ class Format:
 def load(file: Path) -> Recording:
     recording: Recording = json.loads(file.read_text(encoding="utf-8"))
     return recording
+
+
+def without_prose(node: Any, *, is_fields: bool = False) -> Any:
+    """Return a JSON schema without its titles and descriptions."""
+    if isinstance(node, list):
+        return [without_prose(item) for item in node]
+    if not isinstance(node, dict):
+        return node
+    return {
+        key: without_prose(value, is_fields=key == "properties" and not is_fields)
+        for key, value in node.items()
+        if is_fields or key not in {"title", "description"}
+    }
 
 
 def constant(header: str, name: str) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -62,6 +63,14 @@ def test_higher_drives_per_card_merges_the_cards(release: Release) -> None:
     storage = Storage(release.namespace)
     before = storage.serials(0, 1, 2)
     release.upgrade("storage.drivesPerCard=8", "--wait", "--timeout=30m")
+    tokens: list[str] = []
+    for number in range(3):  # A pod whose cards are empty has merged them without a token.
+        log = release.namespace.kubectl("logs", f"akv-storage-{number}", "--container=cards")
+        tokens += set(re.findall(r"--discard-blocks (\w{8})", log))
+    assert tokens
+    confirmation = "\\,".join(tokens)  # Helm would split the value at a plain comma.
+    arguments = f"{{--drive-wait=5,--discard-blocks={confirmation}}}"
+    release.upgrade(f"storage.card.extraArgs={arguments}", "--wait", "--timeout=30m")
     wait_card(release, 3, {"card-missing"})
     for serial in before - storage.serials(0, 1, 2):
         storage.clustercli("cards", "forget", serial)

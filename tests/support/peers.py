@@ -23,6 +23,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from tests.hosts import HostNetwork, NetHost, host_network
 from tests.support.akv_command import START_TIMEOUT, run_akv
 from tests.support.procs import START, Program, python_module, wait_until
+from tests.support.server_user import token_in
 
 NAMESPACE = "chats"
 # A silent peer is forgotten after up to three minutes.
@@ -80,6 +81,13 @@ class PeerServer:
         command = [*self.launcher, *python_module("akv.cli", "serve", "--dir", self.directory, *options)]
         self.program = self._cleanup.enter_context(Program(self.host.command(command), name=self.host.name))
         self.program.wait_line("Ready.", START_TIMEOUT, after=START)
+
+    def start_discarding(self, *options: object) -> None:
+        """Start with options that the server first refuses, and confirm that its blocks are discarded."""
+        command = python_module("akv.cli", "serve", "--dir", self.directory, *options)
+        with Program(self.host.command(command), name=self.host.name) as refused:
+            assert refused.wait_exit(START_TIMEOUT) == 2
+        self.start(*options, token_in(refused.tail()))
 
     def stop(self) -> None:
         self.program.send_signal(signal.SIGTERM)

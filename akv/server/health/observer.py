@@ -15,7 +15,7 @@ from akv.server.health.snapshot import CardState, GatewayState, SharingState, Sn
 from controlplane.base.card_cli import ListedCard
 from controlplane.cluster.status.alarms import gateway_version_alarms
 from controlplane.exporters.card import CardCollector, Reading
-from controlplane.model.alarms import DRIVE_FAILED, Alarm
+from controlplane.model.alarms import DRIVE_FAILED, Alarm, change_alarm
 
 _NO_ANSWER = "the process does not answer"
 
@@ -35,8 +35,8 @@ async def observe(server: Server) -> Snapshot:
     if server.reload_error is not None:
         remedy = "correct the settings and reload again; the previous settings remain in effect"
         alarms.append(Alarm("warning", "reload-failed", socket.gethostname(), server.reload_error, remedy))
-    if server.options.unconfirmed is not None:
-        alarms.append(server.options.unconfirmed.alarm(socket.gethostname()))
+    if change := server.options.unconfirmed:
+        alarms.append(change_alarm(socket.gethostname(), change.token, change.loss))
     listing = CardCollector(reading, server.card_list.failures)
     sharing = None
     if discovery := server.discovery:

@@ -18,7 +18,7 @@ from controlplane.cluster.etcd.connection import EtcdConnection
 from controlplane.cluster.events import EventLog
 from controlplane.cluster.periodic import ChangeDetector
 from controlplane.cluster.settings import ClusterSettings
-from controlplane.model.alarms import Alarm, drive_alarms
+from controlplane.model.alarms import Alarm, change_alarm, drive_alarms
 from controlplane.model.card_check import (
     CardCheck,
     IdentifyResult,
@@ -233,6 +233,8 @@ class CardDiscovery:
             for card in self._listed
             for alarm in drive_alarms(card.serial, card.drive_warnings)
         ]
+        tokens = {card.unconfirmed_change for card in self._listed if card.unconfirmed_change}
+        alarms += (change_alarm(host, token) for token in sorted(tokens))
         if self._cli_state.last is not None and not self._settings.witness:
             text = f"the host's card records are not updated: {self._cli_state.last}"
             alarms.append(Alarm("warning", "card-cli-failed", host, text, "correct AWC_CARD_CLI"))

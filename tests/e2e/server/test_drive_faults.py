@@ -26,6 +26,7 @@ from tests.support.akv_command import START_TIMEOUT, start_akv_as_nobody
 from tests.support.blocks import MIB, store_blocks
 from tests.support.loop_devices import set_plugged
 from tests.support.procs import START, Program, wait_until
+from tests.support.server_user import token_in
 
 pytestmark = [pytest.mark.root, pytest.mark.unavailable(unavailable_reason())]
 
@@ -55,6 +56,12 @@ class Rig:
                 yield server
             finally:
                 print(server.tail(100))
+
+    def token_for(self, *arguments: object) -> str:
+        """Return the option that confirms a start which is refused without it."""
+        with start_akv_as_nobody("serve", "--dir", self.directory, *arguments) as refused:
+            assert refused.wait_exit(START_TIMEOUT) == 2
+        return token_in(refused.tail())
 
     def connect(self) -> Client:
         return akv_client.connect(str(self.directory / "gateway.sock"), namespace="test", timeout=60)
@@ -225,7 +232,9 @@ def test_dead_drive_is_dropped_and_it_or_its_replacement_rejoins_the_card(rig: R
     set_plugged(dead, plugged=True)
     with loop_device(sparse_file(tmp_path / "replacement", 2 * DRIVE_BYTES)) as replacement:
         for drive in (dead, replacement):
-            with rig.serve(*others, drive) as server, verified_load(rig):
+            # The repaired drive works again, so replacing it is a change that needs a confirmation.
+            confirmation = [rig.token_for(*others, drive)] if drive == replacement else []
+            with rig.serve(*others, drive, *confirmation) as server, verified_load(rig):
                 assert "starts empty" in server.wait_line("Card:", after=START)
                 assert rig.wait_serving(4) == serial
                 assert not rig.alarms()

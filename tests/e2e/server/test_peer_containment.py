@@ -72,7 +72,7 @@ def test_a_newcomer_gives_up_its_clear_and_its_blocks(short_path: Path) -> None:
         clear(newcomer)
         newcomer.stop()
 
-        newcomer.start(*group.options)
+        newcomer.start_discarding(*group.options)
         assert newcomer.restore(cleared) == 0
         group.wait_connected()
         newcomer.wait_restored(kept)
@@ -111,19 +111,20 @@ def test_damaged_clears_cost_only_their_server_its_blocks(short_path: Path) -> N
         damaged.wait_restored(stored_since)
 
 
-def test_drives_that_outlive_the_record_of_a_clear_start_empty(short_path: Path) -> None:
+def test_drives_that_outlive_the_record_of_a_clear_start_empty_once_confirmed(short_path: Path) -> None:
     drive = short_path / "drive"
     drive.mkdir()
     with peer_group(short_path, 1) as group:
         [server] = group.servers
 
-        def restart(*options: str, state: Path | None = None) -> None:
+        def restart(*options: str, state: Path | None = None, discards: bool = False) -> None:
             """Restart the server with a copy of `state`, or else with a new directory."""
             server.stop()
             shutil.rmtree(server.directory)
             if state is not None:
                 shutil.copytree(state, server.directory / "server")
-            server.start(drive, CAPACITY, *options)
+            start = server.start_discarding if discards else server.start
+            start(drive, CAPACITY, *options)
 
         server.start(drive, CAPACITY)
         never_cleared = server.store()
@@ -138,7 +139,7 @@ def test_drives_that_outlive_the_record_of_a_clear_start_empty(short_path: Path)
         for state in (old_copy, None):
             cleared = server.store()
             clear(server)
-            restart(*([] if state else group.options), state=state)
+            restart(*([] if state else group.options), state=state, discards=True)
             assert server.restore(cleared) == 0
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import threading
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,7 @@ import pytest
 from tests.support import nvme_tcp as nvme
 from tests.support.addresses import LoopbackNet
 from tests.support.nvme_tcp import Queue
+from tests.support.server_user import token_in
 from tests.support.softcard import Card, card_cli, list_cards
 
 MIB = 1 << 20
@@ -155,7 +157,13 @@ class TestFile:
         ]
         keys: set[bytes] = set()
         for number, (capacity, extra, emptied_by) in enumerate(restarts):
-            card = Card(tmp_path / str(number), loopback_net.host(1), capacity=capacity, extra=extra)
+            start = partial(Card, tmp_path / str(number), loopback_net.host(1), capacity=capacity)
+            confirmation = []
+            if emptied_by:
+                with pytest.raises(AssertionError, match=emptied_by) as refusal:
+                    start(extra=extra)
+                confirmation.append(token_in(str(refusal.value)))
+            card = start(extra=[*extra, *confirmation])
             with card, card.host() as host:
                 queue = host.queue()
                 if emptied_by:

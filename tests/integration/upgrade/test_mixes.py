@@ -11,7 +11,6 @@ from akv_client.attach.launcher import EXIT_REFUSED
 from akv_client.compat.releases import TESTED_RELEASES
 
 from akv.cli.local import LocalCluster
-from tests.formats import card as card_format
 from tests.support.engine_log import LogMark
 from tests.support.nvme_tcp import Host
 from tests.support.procs import DEFAULT_TIMEOUT
@@ -44,18 +43,10 @@ def replace_dataplane(cluster: LocalCluster, build: Build) -> None:
     cluster.gateway.start()
 
 
-def stored_formats(build: Build) -> list[str]:
-    """Return the names of the recordings that a build has of the card's files and values."""
-    recorded = build.root / "tests/formats/recorded"
-    folder = recorded if recorded.exists() else card_format.FORMAT.file.parent
-    return sorted(file.name for kind in ("card", "values") for file in folder.glob(f"{kind}-*"))
-
-
 def test_blocks_survive_an_upgrade_and_a_rollback_in_either_order(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:
     old, new = adjacent_builds(tmp_path)
-    keeps_blocks = stored_formats(old) == stored_formats(new)
     stored: list[str] = []
     for gateway, card in ((old, old), (new, old), (new, new), (old, new), (old, old)):
         if cluster.gateway.dataplane.launcher != gateway.launcher:
@@ -66,7 +57,7 @@ def test_blocks_survive_an_upgrade_and_a_rollback_in_either_order(
         key = f"block{len(stored)}"
         result = old.use_client(cluster.gateway.socket, key, *stored)
         assert result["error"] is None
-        assert set(result["hits"]) >= {key, *(stored if keeps_blocks else ())}
+        assert set(result["hits"]) >= {key, *stored}
         assert cluster.gateway.status().version == gateway.release
         stored.append(key)
 

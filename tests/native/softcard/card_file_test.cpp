@@ -147,7 +147,7 @@ TEST_P(ChangedCard, OnlyLoweringMaxValueEmptiesIt) {
 TEST_P(ChangedCard, OtherFormatVersionEmptiesIt) {
   for (const std::uint32_t version : {kFileVersion - 1, kFileVersion + 1}) {
     forge([version](Superblock& block) { block.version = version; });
-    expect_emptied("format version");
+    expect_emptied("in format " + std::to_string(version));
   }
 }
 

@@ -2,7 +2,7 @@
 
 from akv_client.compat.releases import TESTED_RELEASES
 
-from tests.formats import card, values
+from tests.formats import backup, card, clears, directory, drives, values
 from tests.support.releases import THIS
 from tests.support.runbook import read_section
 
@@ -19,5 +19,13 @@ def test_engine_releases() -> None:
 
 
 def test_stored_formats() -> None:
-    expected = {"Card format": card.FORMAT.version, "Value format": values.FORMAT.version}
-    assert find_row("Will the cards start empty?", THIS.series) == expected
+    columns = {
+        "Card format": card,
+        "Value format": values,
+        "Server's directory": directory,
+        "List of drives": drives,
+        "Saved clears": clears,
+        "Backup": backup,
+    }
+    expected = {column: module.FORMAT.version for column, module in columns.items()}
+    assert find_row("Stored data", THIS.series) == expected

@@ -1,0 +1,48 @@
+"""The archive of `clustercli backup`."""
+
+from __future__ import annotations
+
+import base64
+import tempfile
+import zipfile
+from pathlib import Path
+
+from akv.cli.local import LocalCluster
+from controlplane.base.backup_archive import Manifest, write_archive
+from controlplane.base.security.credentials import CA_FILE
+from controlplane.cluster.security.host_credentials import CA_KEY_FILE
+from tests.formats.recording import Format, Recording, without_prose
+from tests.support.cli import query
+
+
+def unpack(recording: Recording, directory: Path) -> Path:
+    archive = directory / "backup"
+    archive.write_bytes(base64.b64decode(recording["archive"]))
+    return archive
+
+
+def _sample() -> Recording:
+    """Back up a real cluster with one card."""
+    with (
+        tempfile.TemporaryDirectory(prefix="akv-") as directory,
+        LocalCluster(capacity=16 << 20, hosts=1) as cluster,
+    ):
+        archive = Path(directory, "backup")
+        query(cluster, "backup", str(archive))
+        return {"archive": base64.b64encode(archive.read_bytes()).decode()}
+
+
+def _record(directory: Path) -> Recording:
+    manifest = Manifest(cluster_uuid="", cluster_name="", created=0, security="", hosts={})
+    (directory / "snapshot").touch()
+    write_archive(directory / "backup", manifest, directory / "snapshot", {CA_FILE: b"", CA_KEY_FILE: b""})
+    with zipfile.ZipFile(directory / "backup") as archive:
+        return {
+            "exact": {"entries": archive.namelist(), "manifest": without_prose(Manifest.model_json_schema())}
+        }
+
+
+_VERSION = str(Manifest.model_fields["version"].default)
+FORMAT = Format(
+    "backup", _VERSION, "Manifest.version in controlplane/base/backup_archive.py", _record, _sample
+)
