@@ -7,12 +7,12 @@ import tempfile
 import zipfile
 from pathlib import Path
 
-from akv.cli.local import LocalCluster
 from controlplane.base.backup_archive import Manifest, write_archive
 from controlplane.base.security.credentials import CA_FILE
 from controlplane.cluster.security.host_credentials import CA_KEY_FILE
 from tests.formats.recording import Format, Recording, without_prose
-from tests.support.cli import query
+from tests.support.addresses import LoopbackNet
+from tests.support.cluster_hosts import cli_json, cluster_hosts
 
 
 def unpack(recording: Recording, directory: Path) -> Path:
@@ -22,13 +22,14 @@ def unpack(recording: Recording, directory: Path) -> Path:
 
 
 def _sample() -> Recording:
-    """Back up a real cluster with one card."""
+    """Back up a real cluster of one host."""
     with (
         tempfile.TemporaryDirectory(prefix="akv-") as directory,
-        LocalCluster(capacity=16 << 20, hosts=1) as cluster,
+        cluster_hosts(Path(directory), LoopbackNet.pick(), 1) as (host,),
     ):
         archive = Path(directory, "backup")
-        query(cluster, "backup", str(archive))
+        cli_json(host, "create_cluster", "--name", "kv-cache")
+        cli_json(host, "backup", str(archive))
         return {"archive": base64.b64encode(archive.read_bytes()).decode()}
 
 

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from akv.cli.local import LocalCluster
 from controlplane.base.backup_archive import verify_archive
 from tests.formats import backup, directory
 from tests.formats.recording import RECORDED, load
-from tests.support.cli import query
+from tests.support.addresses import LoopbackNet
+from tests.support.cluster_hosts import cli_json, cluster_hosts
 from tests.support.server_user import ServerUser, peer_options
 
 CRASHED = 99
@@ -77,8 +77,10 @@ def test_migration_survives_a_crash_before_each_step(has_both: bool, short_path:
 
 
 @pytest.mark.parametrize("file", backup.FORMAT.files(), ids=lambda file: file.stem)
-def test_backup_of_every_version_restores(file: Path, tmp_path: Path) -> None:
-    recorded = backup.unpack(load(file), tmp_path)
-    with LocalCluster(capacity=16 << 20, hosts=1) as cluster:
-        query(cluster, "restore", "--yes", str(recorded))
-        assert cluster.hosts[0].get_cluster().cluster_uuid == verify_archive(recorded).cluster_uuid
+def test_backup_of_every_version_restores_on_a_new_host(
+    file: Path, tmp_path: Path, loopback_net: LoopbackNet
+) -> None:
+    archive = backup.unpack(load(file), tmp_path)
+    with cluster_hosts(tmp_path / "hosts", loopback_net, 1) as (host,):
+        cli_json(host, "restore", "--yes", str(archive))
+        assert cli_json(host, "get_cluster")["cluster_uuid"] == verify_archive(archive).cluster_uuid
