@@ -30,6 +30,7 @@
 #include "softcard/store/drive_monitor.hpp"
 #include "softcard/store/file_store.hpp"
 #include "softcard/store/memory_store.hpp"
+#include "softcard/store/trusted_path.hpp"
 #include "softcard/target/target.hpp"
 
 namespace akv::softcard {
@@ -166,7 +167,8 @@ std::optional<std::uint64_t> read_watermark(const CardConfig& card) {
   return std::ifstream(card.watermark_file) >> watermark ? watermark : 0;
 }
 
-CardFileSpec file_spec_of(const CardConfig& card, const ServeOptions& options, FaultInjector& faults) {
+CardFileSpec file_spec_of(const CardConfig& card, const ServeOptions& options, const CardRecord& starting,
+                          FaultInjector& faults) {
   CardFileSpec spec{.paths = card.files,
                     .serial = card.serial,
                     .capacity = card.capacity,
@@ -179,7 +181,8 @@ CardFileSpec file_spec_of(const CardConfig& card, const ServeOptions& options, F
                     .reuse_drives = card.reuse_drives,
                     .epoch = card.epoch,
                     .watermark = read_watermark(card),
-                    .discarded_formats = options.discarded_formats};
+                    .discarded_formats = options.discarded_formats,
+                    .previous_paths = starting.files};
   spec.before_discard = [spec, tokens = options.discard_tokens](const std::vector<Loss>& losses) {
     require_confirmation(spec, losses, tokens);
   };
@@ -208,6 +211,16 @@ CardRecord record_of(const CardConfig& card, std::vector<Address> addresses) {
           .running = true};
 }
 
+// Returns the record of a card that is not serving yet, which keeps the `files` of the card's last run.
+CardRecord starting_record(const ServeOptions& options) {
+  require_trusted_path(options.state_dir);
+  auto record = record_of(options.card, {});
+  for (const CardRecord& previous : list_cards(options.state_dir).cards) {
+    if (previous.serial == record.serial) record.files = previous.files;
+  }
+  return record;
+}
+
 // Sets the record's `failed_drives`, and its `drive_error` to "PATH: REASON" for each drive.
 void set_failed_drives(CardRecord& record, const std::vector<DriveProblem>& problems) {
   std::string text;
@@ -223,9 +236,8 @@ struct StoppedWhileWaiting : std::exception {};
 
 // Opens the storage, and publishes any drives that the card is waiting for in the card's record. Returns
 // nullopt if a stop signal arrives during the wait.
-std::optional<Storage> wait_for_storage(const CardConfig& card, CardFileSpec spec,
+std::optional<Storage> wait_for_storage(const CardConfig& card, CardFileSpec spec, CardRecord record,
                                         const CardRegistration& registration, const StopSignals& signals) {
-  auto record = record_of(card, {});
   spec.on_waiting = [&](const std::vector<DriveProblem>& awaited) {
     if (signals.received()) throw StoppedWhileWaiting();
     const auto previous = record.drive_error;
@@ -298,6 +310,7 @@ nlohmann::ordered_json card_stats(const CardConfig& card, const Target& target, 
 CardRecord serving_record(const CardConfig& card, const std::vector<Address>& addresses,
                           const Storage& storage, const DriveReport& report) {
   auto record = record_of(card, addresses);
+  record.files.assign(card.files.begin(), card.files.end());
   set_failed_drives(record, report.failed);
   record.drive_warnings = report.slow;
   std::ranges::copy(report.full, std::back_inserter(record.drive_warnings));
@@ -323,12 +336,13 @@ void log_ready(const CardConfig& card, const Address& address, const Store& stor
 void run_card(const ServeOptions& options) {
   tune_malloc();
   const CardConfig card = fit_process_limits(options);
-  const CardRegistration registration(options.state_dir, record_of(card, {}));
+  const CardRecord starting = starting_record(options);
+  const CardRegistration registration(options.state_dir, starting);
   Reactor reactor;
   StopSignals signals(reactor, kShutdownTimeout);
   FaultInjector faults;
-  const auto spec = file_spec_of(card, options, faults);
-  auto opened = wait_for_storage(card, spec, registration, signals);
+  const auto spec = file_spec_of(card, options, starting, faults);
+  auto opened = wait_for_storage(card, spec, starting, registration, signals);
   if (!opened) return;
   Storage& storage = *opened;
   Target target(reactor, card, *storage.store, std::bind_front(&Storage::open, &storage), faults);
@@ -370,7 +384,7 @@ void run_card(const ServeOptions& options) {
 
 // Lists the card as failed until a stop signal arrives.
 void stay_stopped(const ServeOptions& options, const DriveProblem& refusal) {
-  auto record = record_of(options.card, {});
+  auto record = starting_record(options);
   set_failed_drives(record, {refusal});
   record.unconfirmed_change = options.unconfirmed_change;
   Reactor reactor;

@@ -97,6 +97,7 @@ CardRecord from_json(const Json& json) {
   if (json.contains("drive_error")) record.drive_error = json.at("drive_error").get<std::string>();
   if (json.contains("unconfirmed_change"))
     record.unconfirmed_change = json.at("unconfirmed_change").get<std::string>();
+  record.files = json.value("files", std::vector<std::string>{});
   record.failed_drives = json.value("failed_drives", std::vector<std::string>{});
   for (const auto& warning : json.value("drive_warnings", Json::array()))
     record.drive_warnings.push_back({warning.at("drive"), warning.at("reason"), warning.value("slow", false),
@@ -179,6 +180,7 @@ Json to_json(const CardRecord& record) {
             {"addresses", addresses}};
   if (record.drive_error) json["drive_error"] = *record.drive_error;
   if (record.unconfirmed_change) json["unconfirmed_change"] = *record.unconfirmed_change;
+  if (!record.files.empty()) json["files"] = record.files;
   if (!record.failed_drives.empty()) json["failed_drives"] = record.failed_drives;
   for (const auto& [drive, reason, slow, full] : record.drive_warnings)
     json["drive_warnings"].push_back({{"drive", drive}, {"reason", reason}, {"slow", slow}, {"full", full}});

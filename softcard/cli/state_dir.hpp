@@ -24,6 +24,7 @@ struct CardRecord {
   std::optional<std::string> drive_error{};    // path and error of each failed or awaited drive
   std::vector<std::string> failed_drives{};    // the paths in `drive_error`
   std::vector<DriveProblem> drive_warnings{};  // slow, full and unused drives, which do not stop the card
+  std::vector<std::string> files{};            // the --file options with which the card last served
   std::optional<std::string> unconfirmed_change{};  // the token of a change that the card has started without
 
   // Returns false during startup, before the addresses are published.

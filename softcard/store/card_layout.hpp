@@ -59,6 +59,8 @@ struct CardFileSpec {
   std::function<void(const std::vector<DriveProblem>&)> on_waiting{};
   // The format numbers of drives whose values the user has given up. The card starts empty on such drives.
   std::vector<std::uint64_t> discarded_formats{};
+  // The paths with which the card last served, or none if they are unknown.
+  std::vector<std::string> previous_paths{};
   // Called with the results of find_losses(), if any, before the card changes a drive. The callback may throw
   // to keep the values.
   std::function<void(const std::vector<Loss>&)> before_discard{};

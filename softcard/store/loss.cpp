@@ -30,13 +30,15 @@ std::optional<std::string> reason_to_discard(const Membership& set, std::span<co
   const bool was_dropped = newest_set_among(drives, is_own).label.salt != set.label.salt;
   if (was_dropped) return std::nullopt;
 
-  const auto is_former_member = [&](const FoundDrive& drive) { return drive.label && is_own(*drive.label); };
+  // A blank drive at one of the card's previous paths replaces a failed drive.
+  const auto is_new = [&](const FoundDrive& drive) {
+    const bool is_former_member = drive.label && is_own(*drive.label);
+    return !is_former_member && std::ranges::count(spec.previous_paths, drive.path.string()) == 0;
+  };
+  const bool may_be_added = set.is_whole() || !spec.previous_paths.empty();
+  const bool drive_added = may_be_added && std::ranges::any_of(drives, is_new);
   const bool drive_removed = spec.paths.size() < set.drives;
-  const bool drive_added = set.is_whole() && !std::ranges::all_of(drives, is_former_member);
-  if (!is_supervised && (drive_removed || drive_added)) {
-    return "the number of drives changes from " + std::to_string(set.drives) + " to " +
-           std::to_string(spec.paths.size());
-  }
+  if (!is_supervised && (drive_removed || drive_added)) return "the drives of the card change";
   const auto is_truncated = [&](const FoundDrive& drive) { return drive.size < set.label.file_bytes(); };
   if (!set.is_whole() || drives.size() != set.drives || std::ranges::any_of(drives, is_truncated))
     return std::nullopt;

@@ -148,7 +148,8 @@ class RunningServer:
 
     def assert_blocks_and_clear_hold(self) -> None:
         """Check the results of `store_and_clear`."""
-        assert (self.hits("kept"), self.hits("cleared"), self.hits("cleared", "later")) == (BLOCKS, 0, BLOCKS)
+        hits = (self.hits("kept"), self.hits("cleared"), self.hits("cleared", "later"))
+        assert hits == (BLOCKS, 0, BLOCKS), f"hits of the kept, cleared and later blocks: {hits}"
 
     def status(self) -> dict[str, Any]:
         return dict(json.loads(self.user.akv("status", "--json", "--dir", self.directory).stdout))

@@ -63,6 +63,7 @@ def labels(directory: Path) -> dict[str, bytes]:
         (f"{FIRST} --direct", {}, True),
         (f"{FIRST} --file=c", {}, True),
         ("--file=a", {}, False),
+        ("--file=a --file=c --drive-wait-s=0", {}, False),
         (f"{FIRST} --epoch=1", {}, False),
         (f"{FIRST} --reuse-drives", {"serial": "OTHER"}, False),
     ],
@@ -74,7 +75,7 @@ def test_change_needs_its_own_token(
         fill(card)
     before = labels(tmp_path)
     message = refusal(tmp_path, options, **settings)
-    assert ("all blocks (up to" if options == "--file=a" else "40 blocks (4000000 bytes)") in message
+    assert ("all blocks (up to" if FIRST not in options else "40 blocks (4000000 bytes)") in message
     token = token_in(message)
     assert token_in(refusal(tmp_path, f"{options} {token}", **settings | {"capacity": "40M"})) != token
 
@@ -112,6 +113,14 @@ def test_first_rdma_address_is_refused_and_an_unattended_card_serves_over_tcp(
     assert "RDMA" in refusal(tmp_path, options)
     with start(tmp_path, options, launcher=["env", "INVOCATION_ID=1"]) as card:
         assert card.stats()["keys"] == len(VALUES)
+
+
+def test_blank_drive_at_a_previous_path_needs_no_token(tmp_path: Path) -> None:
+    with start(tmp_path, FIRST) as card:
+        fill(card)
+    (tmp_path / "b").write_bytes(b"")
+    with start(tmp_path, FIRST) as card:
+        assert card.stats()["keys"] == 0
 
 
 def test_empty_card_needs_no_token(tmp_path: Path) -> None:
