@@ -261,6 +261,13 @@ def test_wheel_contains_only_product_packages(installed: Path) -> None:
     assert folders == {"00-akv-bytecode.pth", "akv", "clustercli", "controlplane", "dataplane", *bundled}
 
 
+@pytest.mark.skipif(not MANYLINUX_DIST, reason="only the manylinux wheel bundles libraries")
+def test_wheel_bundles_openssl_with_its_license(dist: Path) -> None:
+    names = "\n".join(zipfile.ZipFile(dist / AKV_WHEEL).namelist())
+    assert set(re.findall(r"akv_server\.libs/(libssl|libcrypto)-", names)) == {"libssl", "libcrypto"}
+    assert re.search(r"\.dist-info/licenses/bundled/openssl-3\.6\..*/LICENSE", names)
+
+
 @pytest.mark.root
 def test_root_leaves_no_file_in_a_users_environment(dist: Path, tmp_path: Path) -> None:
     venv.create(tmp_path, symlinks=True)
