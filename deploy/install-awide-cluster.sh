@@ -29,6 +29,9 @@ declare -rA default_dirs=([AWC_DATA_DIR]=/var/lib/etcd [AWC_LOG_DIR]=/var/log/ad
 declare -rA dir_options=([AWC_DATA_DIR]=--data-dir [AWC_LOG_DIR]=--log-dir [AWC_MONITORING_DIR]=--monitoring-dir)
 readonly completion=/usr/share/bash-completion/completions/clustercli
 readonly needrestart=/etc/needrestart/conf.d/akv.conf
+# The variable with which each unit's programs allow plain TCP.
+declare -rA plain_tcp_variables=([akv-serve.service]=AKV_SERVE_PLAIN_TCP=--allow-plain-tcp
+  [awide-cluster.service]=AWC_ALLOW_PLAIN_TCP=true [akv-agent.service]=AKV_AGENT_ALLOW_PLAIN_TCP=true)
 # The installer recognizes akv's files in three ways. A directory contains the file $marker, a file outside
 # those directories contains the line $stamp, and a link points into a virtual environment listed in
 # $venv_list.
@@ -44,6 +47,7 @@ start=1
 gateway_only=0
 purge=0
 insecure=0
+plain_tcp= # 1, 0, or empty to keep the current setting
 host=
 address=
 venv=
@@ -78,6 +82,8 @@ kept. A card whose set of drives changes loses its cached blocks.
   --dwpd NUMBER          drive writes per day that the drives are rated for (default: as before, or 3)
   --group NAME           group that may use this host's gateway, created if needed (default: as before, or inference)
   --card-secret FILE     the secret that all cards of the cluster share (default: create one, for the first host)
+  --allow-plain-tcp      let this host's programs send blocks without TLS, on a trusted network (default: as before, or no)
+  --no-allow-plain-tcp   require TLS again
   --from DIR             install from this clone or output of make dist (default: the one that contains this script)
   --venv DIR             use the programs of this virtual environment instead of creating $home/venv
   --host NAME            name of this host in the cluster (default: as before, or the machine's host name)
@@ -131,6 +137,8 @@ parse() {
       --dry-run) dry_run=1 ;;
       --witness) witness=1 ;;
       --insecure-loopback) insecure=1 ;;
+      --allow-plain-tcp) plain_tcp=1 ;;
+      --no-allow-plain-tcp) plain_tcp=0 ;;
       --no-start) start=0 ;;
       --purge) purge=1 ;;
       --from | --venv | --host | --address | --root | --capacity | --dwpd | --group)
@@ -281,6 +289,7 @@ check_options() {
   [[ $root == "" || $root == /* ]] || fail 2 "--root $root is not an absolute path"
   root=${root%/}
   [[ $purge == 0 || $action == uninstall ]] || fail 2 "--purge requires uninstall"
+  if [ -z "$plain_tcp" ] && is_our_file "$(plain_tcp_drop_in akv-serve.service)"; then plain_tcp=1; fi
   check_number --drain-seconds "$drain_seconds" 0 3600
   check_drive_options
   resolve_dirs
@@ -513,6 +522,23 @@ install_units() {
   done
 }
 
+plain_tcp_drop_in() { echo "$units/$1.d/akv-allow-plain-tcp.conf"; }
+
+# The setting is a drop-in of each unit, and not a line in the operator's files. So remove_obsolete deletes it
+# after --no-allow-plain-tcp, and in a rollback to programs that would reject it.
+configure_plain_tcp() {
+  local name
+  if [ "$plain_tcp" = 1 ]; then
+    for name in "${!plain_tcp_variables[@]}"; do
+      sync_stamped <(printf '[Service]\nEnvironment=%s\n' "${plain_tcp_variables[$name]}") "$(plain_tcp_drop_in "$name")"
+    done
+  elif [ "$plain_tcp" = 0 ]; then
+    for name in $serve_settings $gateway_settings $config/awide-cluster.env $agent_config/agent.yaml; do
+      ! grep -qsiE '^[^#]*allow.plain.tcp' "$root$name" || say "$name has its own setting for plain TCP: remove it to require TLS"
+    done
+  fi
+}
+
 services() {
   if has_cards; then echo akv-serve.service; fi
   ((cluster)) || return 0
@@ -597,6 +623,7 @@ install_all() {
   if ((cluster)); then install_cluster_host; fi
   configure_server
   install_units
+  configure_plain_tcp
   sync_stamped "$here/settings/needrestart.conf" $needrestart
   install_completion
   remove_obsolete

@@ -8,7 +8,7 @@ sync_file() {
     say "unchanged $2"
     return
   fi
-  case $2 in "$units"/*) mark_outdated "${2##*/}" ;; esac
+  case $2 in "$units"/*) mark_outdated "$(unit_of "$2")" ;; esac
   local verb=create
   [ ! -e "$target" ] || verb=update
   act "$verb $2" put_file "$source" "$target" "$mode"

@@ -140,6 +140,12 @@ check_ownership() {
     for packaged in {/usr/local,/usr,}/lib/systemd/system/"$name"; do ! exists "$packaged" || refuse "$packaged"; done
   done
   for file in $completion $needrestart; do ! exists "$file" || is_our_file "$file" || refuse "$file"; done
+  for name in "${!plain_tcp_variables[@]}"; do
+    [ "$plain_tcp" = 1 ] || continue
+    file=$(plain_tcp_drop_in "$name")
+    ! exists "$file" || is_our_file "$file" || refuse "$file"
+    is_trusted "$root$file" || refuse_untrusted "$file"
+  done
   check_users
   ((cluster)) || return 0
   check_cluster_directories

@@ -12,6 +12,8 @@ mark_outdated() {
   outdated+=("$1")
   if with_systemd && ((!dry_run)); then echo "$1" >>$outdated_list; fi
 }
+# unit_of PATH: prints the name of the unit to which a unit file or a drop-in belongs.
+unit_of() { basename "${1%.d/*.conf}"; }
 is_marked() { [[ " ${outdated[*]} " == *" $1 "* ]]; }
 
 # Allows one installer at a time, because concurrent runs would remove each other's builds.
@@ -56,9 +58,9 @@ remove_obsolete() {
     remove_unit "${path##*/}"
   done
   for path in $(obsolete_files $units -path '*.d/*.conf'); do
-    name=${path%.d/*}
-    mark_outdated "${name##*/}"
+    mark_outdated "$(unit_of "$path")"
     remove "$path"
+    ((dry_run)) || rmdir --ignore-fail-on-non-empty "$root${path%/*}"
   done
   for path in $(for name in {/usr/lib,/etc}/{sysusers,tmpfiles}.d; do obsolete_files "$name" -name '*.conf'; done) \
     $(obsolete_files "${needrestart%/*}" -name "${needrestart##*/}") $(obsolete_files "${completion%/*}" ! -name '*[.~]*'); do

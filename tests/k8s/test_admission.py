@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import json
+from pathlib import Path
+
 import pytest
 
-from tests.support.k8s.commands import CommandError, Namespace
+from tests.support.k8s.commands import CommandError, Namespace, run
 from tests.support.k8s.release import render
 
 pytestmark = pytest.mark.usefixtures("kubernetes")
@@ -47,3 +50,13 @@ def test_rdma_profile_is_valid_with_a_plugin_and_with_a_host_mount(mode: str) ->
         dry_run(
             namespace, "card-cluster", "profile=rdma", f"gateway.mode={mode}", f"rdma.resource={resource}"
         )
+
+
+def test_a_later_patch_removes_plain_tcp(tmp_path: Path) -> None:
+    file = tmp_path / "deployment.json"
+    file.write_text(json.dumps({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "own"}}))
+    for allowed in (True, False):
+        manifests = render("existing-deployment", f"allowPlainTcp={json.dumps(allowed)}")
+        patch = f"--patch={manifests['ConfigMap/akv-patch']['data']['patch']}"
+        file.write_text(run("kubectl", "patch", "--local", f"--filename={file}", patch, "--output=json"))
+        assert file.read_text().count("AKV_CONFIG_ALLOW_PLAIN_TCP=true") == (2 if allowed else 0)

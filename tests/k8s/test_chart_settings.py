@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 from typing import Any
 
@@ -119,6 +120,7 @@ def test_unusual_settings_reach_the_gateway_unchanged(tmp_path: Path) -> None:
         ("engine.args={--port,9000}", "engine.port=9000"),
         ("gateway.config.port=8000", "already used"),
         ("gateway.config.cluster_security=insecure-loopback", "mtls"),
+        ("gateway.config.allow_plain_tcp=true", "allowPlainTcp"),
         ("gateway.config.hugepages_size=2097152", "hugepages-2Mi"),
         ("gateway.config.memory_limit=1048576", "256 MiB"),
         ("gateway.dataplane.resources.limits.memory=383Mi", "384Mi"),
@@ -131,3 +133,27 @@ def test_unusual_settings_reach_the_gateway_unchanged(tmp_path: Path) -> None:
 def test_helm_refuses_what_cannot_work_in_the_pod(settings: str, named: str) -> None:
     with pytest.raises(CommandError, match=f"(?s)Error:.*{named}"):
         render("storage-pods", settings)
+
+
+@pytest.mark.parametrize(
+    ("example", "settings", "expected"),
+    [
+        ("storage-pods", "replicas=1", {"cluster", "cards", "akv-control", "akv-dataplane"}),
+        ("storage-pods", "gateway.mode=daemonset", {"cluster", "cards", "akv"}),
+        (None, "server.drives={/mnt/nvme},server.share=true", {"akv"}),
+    ],
+)
+def test_plain_tcp_reaches_every_program_but_not_the_file_that_older_pods_read(
+    example: str | None, settings: str, expected: set[str]
+) -> None:
+    def allowing(manifests: dict[str, Any]) -> set[str]:
+        workloads = [item for name, item in manifests.items() if re.match(r"(\w+Set|Deployment)/", name)]
+        pods = [workload["spec"]["template"]["spec"] for workload in workloads]
+        containers = [item for pod in pods for item in pod["containers"] + pod.get("initContainers", [])]
+        return {item["name"] for item in containers if re.search("(?i)allow.plain.tcp", json.dumps(item))}
+
+    default = render(example, settings)
+    plain = render(example, settings, "allowPlainTcp=true")
+    assert allowing(default) == set()
+    assert allowing(plain) == expected
+    assert plain["ConfigMap/akv-config"] == default["ConfigMap/akv-config"]

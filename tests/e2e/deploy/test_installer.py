@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 from pathlib import Path
 
@@ -204,6 +205,35 @@ def test_card_options_are_checked_and_kept(root: Path, tmp_path: Path) -> None:
     assert "nothing to do" not in merged
 
 
+def plain_tcp_environment(root: Path, unit: str) -> dict[str, str]:
+    """Return the variables that a unit gets from its drop-ins."""
+    texts = [file.read_text() for file in (root / f"etc/systemd/system/{unit}.service.d").glob("*.conf")]
+    return dict(re.findall(r"^Environment=(\w+)=(.*)", "".join(texts), re.MULTILINE))
+
+
+def test_plain_tcp_is_allowed_until_it_is_removed(root: Path) -> None:
+    install(root)
+    before = files(root)
+    install(root, "--allow-plain-tcp")
+    assert install(root)[-1] == "nothing to do: the installation is complete"
+    assert load_settings(root / CONFIG, plain_tcp_environment(root, "awide-cluster")).allow_plain_tcp
+    assert plain_tcp_environment(root, "akv-agent") == {AgentConfig.variables()["allow_plain_tcp"]: "true"}
+    assert plain_tcp_environment(root, "akv-serve") == {"AKV_SERVE_PLAIN_TCP": "--allow-plain-tcp"}
+
+    gateway = root / "etc/akv/gateway.yaml"
+    gateway.write_text("allow_plain_tcp: true\n")
+    assert any("/etc/akv/gateway.yaml has" in line for line in install(root, "--no-allow-plain-tcp"))
+    gateway.unlink()
+    assert files(root) == before
+
+
+def test_foreign_drop_in_is_not_replaced(root: Path) -> None:
+    name = "etc/systemd/system/akv-serve.service.d/akv-allow-plain-tcp.conf"
+    put_foreign(root, name)
+    assert run("--root", root, "--venv", VENV, "--allow-plain-tcp").returncode == 1
+    assert files(root) == {name}
+
+
 def test_uninstall_keeps_data_unless_purged(root: Path) -> None:
     install(root)
     (root / "var/lib/etcd/member").mkdir()
@@ -259,6 +289,17 @@ def test_an_upgrade_drains_running_cards_first_and_survives_a_failed_drain(machi
     assert f"would {step}" not in on_machine(machine, *install, "--dry-run", "--drain-seconds", "0")[0]
     lines, _ = on_machine(machine, *install)
     assert lines.index(step) < lines.index("restart awide-cluster.service")
+
+
+@pytest.mark.root
+def test_a_change_of_plain_tcp_restarts_the_gateway_and_the_agent(machine: Path) -> None:
+    gateway = ("--venv", str(VENV), "--no-start")
+    on_machine(machine, *gateway)
+    for unit in ("akv-serve.service", "akv-agent.service"):
+        subprocess.run([machine / "bin/systemctl", "enable", unit], check=True)
+    for option in ("--allow-plain-tcp", "--no-allow-plain-tcp"):
+        _, calls = on_machine(machine, *gateway, option)
+        assert calls == ["daemon-reload", "restart akv-agent.service akv-serve.service"]
 
 
 @pytest.mark.root

@@ -72,10 +72,14 @@ take effect only for root, and akv-control must run as the same user to open the
 {{/*
 The common fields of a sidecar. Takes (list ROOT PROGRAM PORT). A sidecar has no Kubernetes probes, because a failed
 probe would block the engine's start or remove the pod from its Service.
+
+allowPlainTcp is part of the command. In the ConfigMap, it would reach pods whose image may reject it. In `env`, a
+later patch could not remove it, because Kubernetes merges that list.
 */}}
 {{- define "akv.gateway.process" -}}
 {{ include "akv.container" (list (first .) dict) }}
-command: [akv-supervisor, --probe-port={{ int (last .) }}, --, {{ index . 1 }}, --config, /etc/akv/config/gateway.yaml]
+{{- $prefix := ternary "" "env, AKV_CONFIG_ALLOW_PLAIN_TCP=true, " (empty (first .).Values.allowPlainTcp) }}
+command: [{{ $prefix }}akv-supervisor, --probe-port={{ int (last .) }}, --, {{ index . 1 }}, --config, /etc/akv/config/gateway.yaml]
 restartPolicy: Always
 {{- end }}
 

@@ -143,6 +143,9 @@ lifecycle:
     - {name: AWC_LOG_DIR, value: /var/lib/akv/log}
     - {name: AWC_MONITORING_DIR, value: /tmp}
     - {name: AWC_DHCHAP_SECRET_FILE, value: /etc/akv/dhchap/key}
+    {{- if .Values.allowPlainTcp }}
+    - {name: AWC_ALLOW_PLAIN_TCP, value: "true"}
+    {{- end }}
     - {name: AWC_CARD_LIMIT, value: "64"}
     - {name: AWC_METRICS, value: exporters}
     - {name: AWC_EXPORTER_TLS, value: "1"}
@@ -222,6 +225,9 @@ lifecycle:
     - --drives-per-card={{ $storage.drivesPerCard }}
     {{- with $storage.dwpd }}
     - --dwpd={{ . }}
+    {{- end }}
+    {{- if .Values.allowPlainTcp }}
+    - --allow-plain-tcp
     {{- end }}
     {{- with $storage.card.extraArgs }}
     {{- toYaml . | nindent 4 }}

@@ -13,6 +13,9 @@ each key in isolation.
 {{- fail (printf "gateway.config.%s conflicts with the source of cards; use the values cluster or storageDevices" .) }}
 {{- end }}
 {{- end }}
+{{- if hasKey $config "allow_plain_tcp" }}
+{{- fail "gateway.config.allow_plain_tcp is set by the chart; use the value allowPlainTcp" }}
+{{- end }}
 {{- if and $config.cluster_hostname (eq (get $config "cluster_security") "insecure-loopback") }}
 {{- fail "gateway.config.cluster_security must be mtls in a pod; remove it" }}
 {{- end }}

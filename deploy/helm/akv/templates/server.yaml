@@ -105,6 +105,9 @@ spec:
         - --peers={{ $peers }}.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}.
         - --secret=/etc/akv/peers.secret
         {{- end }}
+        {{- if .Values.allowPlainTcp }}
+        - --allow-plain-tcp
+        {{- end }}
         {{- range concat (include "akv.words" $server.extraArgs | fromJsonArray) $drives }}
         - {{ quote . }}
         {{- end }}

@@ -71,4 +71,25 @@ spec:
       resources:
         requests: {cpu: 10m}
         limits: {cpu: 500m, memory: 128Mi}
+    {{- /* The storage and the gateways may have different images, and allowPlainTcp reaches both. */}}
+    {{- if .Values.allowPlainTcp }}
+    {{- $images := dict "storage" .Values.storage.image }}
+    {{- $_ := set $images "gateway" (ternary dict .Values.server.image (empty (include "akv.gateway.perNode" .))) }}
+    {{- range $workload, $image := $images }}
+    - name: {{ $workload }}-image
+      {{- include "akv.container" (list $ $image) | nindent 6 }}
+      securityContext: {{- toYaml ($.Values.storage.securityContext | default dict) | nindent 8 }}
+      command:
+        - sh
+        - -c
+        - |
+          akv serve --allow-plain-tcp --help >/dev/null && exit
+          echo "upgrade refused: the {{ $workload }} image would reject allowPlainTcp. Set that value together with" \
+            "the new release's image.tag, and its storage.image.tag and server.image.tag if they are set. Nothing was changed."
+          exit 1
+      resources:
+        requests: {cpu: 10m}
+        limits: {cpu: 500m, memory: 256Mi}
+    {{- end }}
+    {{- end }}
 {{- end }}
