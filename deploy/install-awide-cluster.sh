@@ -56,6 +56,7 @@ drives=()
 capacity=
 drives_per_card=
 drive_wait=
+discard_blocks=
 card_addresses=()
 dwpd=
 group=
@@ -73,12 +74,13 @@ Usage: $program [install|uninstall] [options] [DRIVE...]
 The DRIVEs (paths of blank block devices, files or directories) become cards, which start again after a reboot.
 If you specify only drives, the host becomes a single server with a gateway. With --host or --address, or on an
 existing cluster host, the cards join the cluster. If you specify no drives, the previous installation's drives are
-kept. A card whose set of drives changes loses its cached blocks.
+kept. A change that would discard cached blocks needs --discard-blocks.
 
   --capacity SIZE        space to use on each drive (default: all of a device, half of a directory's free space)
   --drives-per-card N    maximum number of drives in one card (default: as before, or 8)
   --drive-wait SECONDS   time that a card waits for a drive before starting empty without it (default: as before, or 300)
   --card-address ADDRESS IP or rdma://IP at which the cards listen; repeatable (default: as before, or --address)
+  --discard-blocks TOKEN confirm one change that discards blocks, with the token from its refusal or its alarm
   --dwpd NUMBER          drive writes per day that the drives are rated for (default: as before, or 3)
   --group NAME           group that may use this host's gateway, created if needed (default: as before, or inference)
   --card-secret FILE     the secret that all cards of the cluster share (default: create one, for the first host)
@@ -151,7 +153,7 @@ parse() {
         for name in "${!dir_options[@]}"; do [ "${dir_options[$name]}" != "$1" ] || dirs[$name]=$2; done
         shift
         ;;
-      --drain-seconds | --drive-wait | --drives-per-card)
+      --discard-blocks | --drain-seconds | --drive-wait | --drives-per-card)
         require_value "$@"
         name=${1#--}
         printf -v "${name//-/_}" %s "$2"
@@ -203,8 +205,10 @@ check_number() {
 
 check_card_options() {
   local entry
-  [ -z "$drives_per_card$drive_wait${card_addresses[*]}" ] || has_cards ||
-    fail 2 "--drives-per-card, --drive-wait and --card-address require drives"
+  [[ $discard_blocks =~ ^([0-9a-f]{8}(,[0-9a-f]{8})*)?$ ]] ||
+    fail 2 "--discard-blocks $discard_blocks is not a token: copy it from the refusal or the alarm"
+  [ -z "$drives_per_card$drive_wait${card_addresses[*]}$discard_blocks" ] || has_cards ||
+    fail 2 "--drives-per-card, --drive-wait, --card-address and --discard-blocks require drives"
   [ -z "$drives_per_card" ] || check_number --drives-per-card "$drives_per_card" 1 32
   [ -z "$drive_wait" ] || check_number --drive-wait "$drive_wait" 1 3600
   for entry in "${card_addresses[@]}"; do
@@ -437,9 +441,10 @@ prepare_drives() {
   local list=$root$serve_state/drives.json before='' options=()
   [ ! -e "$list" ] || before=$(<"$list")
   [ -n "$root" ] || options+=(--user akv-serve)
+  [ -z "$discard_blocks" ] || options+=(--discard-blocks "$discard_blocks")
   "$venv/bin/akv" serve --prepare --dir "$root$serve_state" ${capacity:+--capacity "$capacity"} \
     ${drives_per_card:+--drives-per-card "$drives_per_card"} "${options[@]}" "${drives[@]}" ||
-    fail 1 "the drives cannot be used; no service or setting was changed"
+    fail 1 "the drives were not prepared, so no service or setting was changed"
   # An unused drive also counts as a change, because a card resumes using a dropped drive only when the unit
   # restarts.
   if [ "$(<"$list")" != "$before" ] || has_unused_drive; then changed=1; fi
@@ -473,6 +478,8 @@ configure_server() {
   set_serve_setting AKV_SERVE_DWPD "$dwpd"
   set_serve_setting AKV_SERVE_DRIVE_WAIT "$drive_wait"
   set_serve_setting AKV_SERVE_ADDRESSES "${card_addresses[*]/#/--card-address }"
+  # Some changes, such as a first RDMA address, are judged only when the unit starts. A token works once.
+  set_serve_setting AKV_SERVE_DISCARD "${discard_blocks:+--discard-blocks $discard_blocks}"
 }
 
 create_secret() {

@@ -108,7 +108,8 @@ class _Folder:
             raise DriveUnavailableError(
                 "the drive is no longer mounted; mount it, or remove the directory from server.drives"
             )
-        elif not self._node.allow_system_disk:
+        # An existing card stays in use without server.capacityGiB. Dropping it would discard its blocks.
+        elif not self._node.allow_system_disk and not (self.path / CARD_FILE).exists():
             raise DriveUnavailableError(
                 "the directory is on the system disk; mount its drive, or set server.capacityGiB to use the "
                 "system disk"

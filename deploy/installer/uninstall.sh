@@ -74,7 +74,7 @@ uninstall_all() {
     else
       remove_directory $server_dir
     fi
-    for name in "$serve_settings" "$serve_state"/{drives.json,serve.lock,serve.host}; do remove "$name"; done
+    for name in "$serve_settings" "$serve_state"/{drives.json,serve.lock,serve.host,serve.version}; do remove "$name"; done
   elif [ -d "$root$config" ]; then
     say "kept $config, $agent_config, ${data_dirs[*]} ${agent_dirs[*]} (uninstall --purge removes what akv created)"
   fi

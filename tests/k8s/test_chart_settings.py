@@ -121,6 +121,7 @@ def test_unusual_settings_reach_the_gateway_unchanged(tmp_path: Path) -> None:
         ("gateway.config.port=8000", "already used"),
         ("gateway.config.cluster_security=insecure-loopback", "mtls"),
         ("gateway.config.allow_plain_tcp=true", "allowPlainTcp"),
+        ("discardBlocks={all}", "discardBlocks"),
         ("gateway.config.hugepages_size=2097152", "hugepages-2Mi"),
         ("gateway.config.memory_limit=1048576", "256 MiB"),
         ("gateway.dataplane.resources.limits.memory=383Mi", "384Mi"),

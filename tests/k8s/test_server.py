@@ -164,6 +164,22 @@ def test_upgrade_and_crash_keep_the_blocks(release: Release) -> None:
             server.process("akv").kill()
 
 
+def test_lower_capacity_keeps_the_blocks_until_it_is_confirmed(release: Release) -> None:
+    with serving_and_keeping_blocks(release, NODES):
+        upgrade(release, {"server": {"extraArgs": ["--capacity=512M"]}})
+    for server in servers(release):
+        assert "change-unconfirmed" in server.alarms()
+        assert not any(server.restarts().values())
+    prompts = [engine.store_prompt() for engine in release.pods()]
+    release.confirm_changes(len(NODES))
+    wait_rolled_out(release)
+    for engine, prompt in zip(release.pods(), prompts, strict=True):
+        engine.wait_hit(engine.store_prompt())
+        assert engine.call(f"/get/{prompt}") == 0
+        assert "change-unconfirmed" not in engine.gateway.alarms()
+    upgrade(release, {"server": {"extraArgs": []}})
+
+
 def test_server_waits_for_a_drive_that_is_not_mounted(release: Release) -> None:
     node = NODES[0]
     engine = engine_on(release, node)
@@ -376,6 +392,17 @@ def test_sharing_keeps_the_blocks_and_an_upgrade_keeps_the_secret(release: Relea
     before = secret_and_pods()
     upgrade(release, {})
     assert secret_and_pods() == before
+
+
+def test_shared_blocks_are_encrypted_unless_plain_tcp_is_allowed(release: Release) -> None:
+    runbook = Runbook("Allow plain TCP", release.namespace)
+    assert not release.exposes_blocks()
+    upgrade(release, {"server": {"updateStrategy": {"rollingUpdate": {"maxUnavailable": 1}}}})
+    for allowed in (True, False):
+        with serving_and_keeping_blocks(release, NODES):
+            runbook.step()
+        assert release.exposes_blocks() == allowed
+    upgrade(release, {"server": {"updateStrategy": {"rollingUpdate": {"maxUnavailable": 2}}}})
 
 
 def test_sharing_on_the_hosts_network_with_an_existing_secret_is_turned_off(release: Release) -> None:

@@ -100,6 +100,22 @@ def test_interrupted_upgrade_is_finished_by_the_next_run(
     assert_runs(host, version_of(releases["/next"]))
 
 
+def test_lower_capacity_needs_a_confirmation(host: SystemdHost, load: Load) -> None:
+    shrink = f"{NEXT_INSTALLER} --capacity 256M /srv/card"
+    refusal = host.shell(f"! {shrink} 2>&1")
+    load.wait_hits()
+    host.shell("echo 'AKV_SERVE_OPTIONS=--capacity 256M /srv/card' >>/etc/akv/serve.env")
+    host.shell("systemctl restart akv-serve")
+    load.wait_hits()
+    host.wait("akv status | grep change-unconfirmed")
+    host.shell("sed -i /^AKV_SERVE_OPTIONS/d /etc/akv/serve.env")
+
+    [option] = set(re.findall(r"--discard-blocks \w+", refusal))
+    host.shell(f"{shrink} {option}")
+    assert "change-unconfirmed" not in host.shell("akv status")
+    assert int(host.shell("stat --format %s /srv/card")) <= 256 << 20
+
+
 def test_older_installer_uninstalls_everything(host: SystemdHost) -> None:
     host.shell(f"{INSTALLER} uninstall --purge")
     assert host.shell("find /etc/systemd /opt /usr/local/bin -name 'akv*' -o -name 'awide*'") == ""

@@ -11,10 +11,12 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.k8s.capture import capture
 from tests.support.k8s.commands import run, wait_for
 from tests.support.next_release import version_of
 from tests.support.systemd_host import INSTALLER, SystemdHost, systemd_host
 from tests.support.systemd_load import Load
+from tests.support.systemd_load_main import keys_of, value_of
 from tests.support.systemd_upgrades import assert_runs, roll_back, upgrade
 
 ADDRESSES = {
@@ -48,6 +50,12 @@ class Site:
             host.wait("clustercli --output json alarms | grep -F '\"alarms\": []'")
         wait_for(lambda: cards(self.storage[0]) == [(True, 0)] * 3, "all cards are in service")
         self.load.wait_hits()
+
+    def exposes_blocks(self) -> bool:
+        """Return True if the GPU host's link shows the content of blocks that the load reads."""
+        with capture(self.gpu.name) as packets:
+            self.load.wait_hits()
+        return any(value_of(key)[:32] in packets for key in keys_of("kept 0"))
 
 
 @contextmanager
@@ -161,6 +169,15 @@ def test_upgrade_and_rollback_keep_the_blocks_and_the_old_client(
                 assert host.show("awide-prometheus", "MainPID") != prometheus
             site.wait_healthy()
             assert_runs(host, version)
+
+
+def test_plain_tcp_is_allowed_and_removed_host_by_host(site: Site) -> None:
+    assert not site.exposes_blocks()
+    for option, exposed in (("--allow-plain-tcp", True), ("--no-allow-plain-tcp", False)):
+        for host in (*site.storage, site.gpu):
+            host.shell(f"{INSTALLER} {option} --drain-seconds 5")
+            site.wait_healthy()
+        assert site.exposes_blocks() == exposed
 
 
 def test_host_moves_with_one_edit_of_its_address(site: Site) -> None:

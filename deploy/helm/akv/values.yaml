@@ -15,6 +15,9 @@ commonLabels: {}  # for every object and pod
 # Blocks travel between pods over TLS. With true, they travel over plain TCP, unless a card requires TLS. Set it only
 # on a trusted network, for hardware cards without TLS, or during an upgrade from programs without TLS.
 allowPlainTcp: false
+# Tokens that confirm a change that discards blocks, such as a lower capacity. Each server or storage pod logs its
+# own. See "Confirm a change that discards blocks" in docs/deploy/kubernetes.md.
+discardBlocks: []
 
 # Defaults for every pod. To replace one for a workload, set the same key in `server`, `storage` or `engine`.
 # A workload's `env` is merged by name instead. Each of these sections also takes `initContainers`.

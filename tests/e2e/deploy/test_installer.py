@@ -468,6 +468,7 @@ def test_stale_marker_does_not_cover_the_data_of_another_user(root: Path) -> Non
         (["--witness", "/dev/nvme1n1"], 2, "a witness has no cards"),
         (["--card-secret", "/dev/null"], 2, "holds no secret"),
         (["--drain-seconds", "2m"], 2, "from 0 to 3600"),
+        (["--discard-blocks", "yes"], 2, "is not a token"),
         (["--purge"], 2, "requires uninstall"),
         (["--venv", "/v", "--from", "/f"], 2, "mutually exclusive"),
     ],

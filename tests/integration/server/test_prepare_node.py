@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from akv.server.drive_list import unavailable_drives
+from akv.server.drive_plan import CARD_FILE
 from akv.server.errors import DriveUnavailableError
 from akv.server.prepare_node import Node, prepare_node
 
@@ -38,6 +39,13 @@ def test_system_disk_needs_permission(node: Node, tmp_path: Path) -> None:
     assert not folder.exists()
     assert problem(node, folder) is None
     assert (node.state / "drive-0/cache").samefile(folder)
+
+
+def test_card_on_the_system_disk_stays_in_use_without_permission(node: Node, tmp_path: Path) -> None:
+    folder = tmp_path / "drive/cache"
+    assert problem(node, folder) is None
+    (folder / CARD_FILE).touch()
+    assert problem(replace(node, allow_system_disk=False), folder) is None
 
 
 def test_missing_directory_is_reported_and_not_created(node: Node, tmp_path: Path) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import http.client
 import json
+import re
 import shutil
 import uuid
 from collections.abc import Iterator
@@ -16,8 +17,10 @@ import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.support.k8s import engine
-from tests.support.k8s.commands import TIMEOUT, Namespace, image, run, wait_for
+from tests.support.k8s.capture import capture
+from tests.support.k8s.commands import TIMEOUT, CommandError, Namespace, image, run, wait_for
 from tests.support.k8s.node import NODES_HOME, Node
+from tests.support.k8s.runbook import Runbook
 from tests.support.paths import REPO_ROOT
 from tests.support.procs import wait_until
 
@@ -28,6 +31,7 @@ TEST_ENGINE = {"image": image("libraries"), "command": ["python3", "-c", Path(en
 
 # Enough prompts that every card stores some of them.
 _PROMPTS = 24
+_SAMPLE_BYTES = 32
 _METRICS_PORT = 9557
 _GATEWAY_MODULES = {"akv-control": "controlplane.apps.akv_control", "akv-dataplane": "dataplane"}
 _TEST_VALUES = Path(__file__).with_name("values.yaml")
@@ -213,6 +217,28 @@ class Release:
         first.wait_hit(second.store_prompt())
         for totals in (first.call("/health"), second.call("/health")):
             assert (totals["wrong"], totals["errors"]) == (0, 0)
+
+    def exposes_blocks(self) -> bool:
+        """Share a prompt between the two engines, and return True if the network shows its content."""
+        writer, reader = self.pods()
+        prompt = writer.store_prompt()
+        with capture(reader.node.name) as packets:
+            reader.wait_hit(prompt)
+        assert len(packets) > engine.BLOCKS * engine.BLOCK_BYTES, "the blocks did not cross the network"
+        return any(engine.content(key)[:_SAMPLE_BYTES] in packets for key in engine.block_keys(prompt))
+
+    def confirm_changes(self, pods: int) -> None:
+        """Wait until this many pods hold back a change, and confirm the changes as the manual describes."""
+        selector = "--selector=app.kubernetes.io/component in (server,storage)"
+
+        def tokens() -> set[str]:
+            with suppress(CommandError):  # A container may not have started.
+                logs = self.namespace.kubectl("logs", selector, "--all-containers", "--tail=-1")
+                return set(re.findall(r"--discard-blocks (\w+)", logs))
+            return set()
+
+        wait_for(lambda: len(tokens()) >= pods, f"{pods} pods log a token")
+        Runbook("Confirm a change that discards blocks", self.namespace).step()
 
     @contextmanager
     def under_load(self) -> Iterator[None]:

@@ -111,3 +111,13 @@ hostNetwork: true
 dnsPolicy: ClusterFirstWithHostNet
 {{- end }}
 {{- end }}
+
+{{/* The options that every `akv serve` of the release gets, in the DaemonSet and in the storage pods. */}}
+{{- define "akv.serve.releaseOptions" -}}
+{{- if .Values.allowPlainTcp }}
+- --allow-plain-tcp
+{{- end }}
+{{- with .Values.discardBlocks }}
+- --discard-blocks={{ join "," . }}
+{{- end }}
+{{- end }}

@@ -226,9 +226,7 @@ lifecycle:
     {{- with $storage.dwpd }}
     - --dwpd={{ . }}
     {{- end }}
-    {{- if .Values.allowPlainTcp }}
-    - --allow-plain-tcp
-    {{- end }}
+    {{- include "akv.serve.releaseOptions" . | nindent 4 }}
     {{- with $storage.card.extraArgs }}
     {{- toYaml . | nindent 4 }}
     {{- end }}

@@ -105,9 +105,7 @@ spec:
         - --peers={{ $peers }}.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}.
         - --secret=/etc/akv/peers.secret
         {{- end }}
-        {{- if .Values.allowPlainTcp }}
-        - --allow-plain-tcp
-        {{- end }}
+        {{- include "akv.serve.releaseOptions" . | nindent 8 }}
         {{- range concat (include "akv.words" $server.extraArgs | fromJsonArray) $drives }}
         - {{ quote . }}
         {{- end }}
