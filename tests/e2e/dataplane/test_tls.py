@@ -2,24 +2,29 @@
 
 from __future__ import annotations
 
+import base64
 import os
 import socket
 import ssl
+import subprocess
 import threading
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
-from itertools import cycle, takewhile
+from itertools import count, cycle, takewhile
 from pathlib import Path
 from typing import Any
 
 import pytest
 from akv_client import Status
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from controlplane.base.nvme import CardPath
 from controlplane.base.programs import find_program
 from tests.hosts import HostNetwork, NetHost, host_network, namespace_skip_reason
+from tests.support.backends import needs_spdk
 from tests.support.blocks import MIB, count_hits, random_keys, store_blocks, store_on_each_card
 from tests.support.dataplane import Dataplane, TestCard
 from tests.support.memory_cgroup import memory_cgroup
@@ -47,6 +52,14 @@ OTHER_KEY = ("auth-failed", "the card has another secret")
 TLS_REQUIRED = ("auth-failed", "the card requires TLS")
 NO_PROOF = ("auth-failed", "insecure_skip_verify")
 NEEDS_SECRET = ("auth-failed", "configure its DH-HMAC-CHAP secret file")
+CLOSED_PORT = ("unreachable", "")
+# SPDK has its own messages, and cannot tell another key from a card without TLS.
+WITH_SPDK: dict[Outcome, Outcome] = {
+    NO_TLS: ("tls-failed", "needs allow_plain_tcp"),
+    OTHER_KEY: ("tls-failed", "the card has another secret"),
+    NO_PROOF: ("auth-failed", "AUTH_negotiate failed"),
+    NEEDS_SECRET: ("auth-failed", "missing DH-HMAC-CHAP key"),
+}
 
 GATEWAYS = ("default", "allow_plain_tcp", "other secret", "no secret")
 # The outcome for each of GATEWAYS, by card.
@@ -157,8 +170,37 @@ def test_secrets_and_settings_decide_the_protection(short_path: Path, backend: s
         cards = [hosts.card(hosts.storage, serial, STORAGE_V4, *options[serial]) for serial in MATRIX]
         plan = [planned(card, STORAGE_V4, skip_verify=card.serial == "EXEMPT") for card in cards]
         expected = {serial: outcomes[GATEWAYS.index(gateway)] for serial, outcomes in MATRIX.items()}
+        plan.append(TestCard("STOPPED", STORAGE_V4, 4420))
+        expected["STOPPED"] = CLOSED_PORT
+        if backend == "kv-spdk":
+            expected = {serial: WITH_SPDK.get(outcome, outcome) for serial, outcome in expected.items()}
         with hosts.dataplane(storage_backend=backend, **settings[gateway]) as dataplane:
             assert_outcomes(dataplane, plan, expected)
+
+
+def tls_psk(configured: str, host_nqn: str, card_nqn: str) -> bytes:
+    """Derive a handshake's key from the output of `akv-nvme derive-tls-key`, as the specification does."""
+    key = base64.b64decode(configured.split(":")[2])[:32]
+    for label, context in (("HostNQN", host_nqn), ("nvme-tls-psk", f"NVMe0R01 {host_nqn} {card_nqn}")):
+        fields = (f"tls13 {label}".encode(), context.encode())
+        info = b"\0\x20" + b"".join(bytes([len(field)]) + field for field in fields)
+        key = HKDF(SHA256(), 32, None, info).derive(key)
+    return key
+
+
+@needs_spdk
+def test_spdk_uses_tls_although_its_key_starts_with_a_zero_byte(short_path: Path) -> None:
+    with two_hosts(short_path) as hosts:
+        secret = f"--dhchap-secret-file={hosts.secret}"
+        configured = subprocess.check_output([find_program("akv-nvme"), "derive-tls-key", secret], text=True)
+        with hosts.dataplane(storage_backend="kv-spdk", dhchap_secret_file=hosts.secret) as dataplane:
+            host_nqn = f"nqn.2014-08.org.nvmexpress:uuid:{dataplane.status().host_uuid}"
+            candidates = (TestCard(f"CARD{number}") for number in count())
+            serial = next(
+                card.serial for card in candidates if tls_psk(configured, host_nqn, card.nqn)[0] == 0
+            )
+            card = hosts.card(hosts.storage, serial, STORAGE_V4, secret)
+            assert_outcomes(dataplane, [planned(card, STORAGE_V4)], {serial: "tls"})
 
 
 @pytest.mark.parametrize("nonlocal_bind", [0, 1])

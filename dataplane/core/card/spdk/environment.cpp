@@ -38,7 +38,7 @@ thread_local std::optional<DisconnectReason> logged_cause;
 
 std::optional<DisconnectReason> cause_of(std::string_view file, std::string_view message) {
   if (file.ends_with("nvme_auth.c")) return DisconnectReason::auth_failed;
-  if (message.starts_with("sock connection error")) return DisconnectReason::unreachable;
+  if (message.find("sock connection error") != std::string_view::npos) return DisconnectReason::unreachable;
   // SPDK does not read a C2HTermReq that answers the ICReq. The usual reason for one is that TLS is required.
   if (message.ends_with("connection is not negotiated")) return DisconnectReason::tls_required;
   // EFAULT: a client truncated its memory during a transfer, which must not count against the card.
