@@ -10,8 +10,6 @@ from bench.vllm.emulated.layouts import Depth
 from tests.support.model_table.architectures import Architecture
 from tests.support.model_table.checker import Checker, start_checker
 
-CARD_BYTES = 8 << 30
-
 
 class Release(NamedTuple):
     """A released model: its class, its configuration, its GPUs, and the block size that vLLM chooses."""
@@ -55,7 +53,7 @@ RELEASES = {
 @pytest.fixture(scope="module")
 def checker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Checker]:
     """A checker whose card holds all prompts of the largest model."""
-    with start_checker(tmp_path_factory.mktemp("released"), file_bytes=CARD_BYTES) as checker:
+    with start_checker(tmp_path_factory.mktemp("released"), full_size=True) as checker:
         yield checker
 
 

@@ -26,6 +26,9 @@ if TYPE_CHECKING:
     from bench.vllm.emulated.engine import Engine
 
 _CARD_BYTES = 3 << 30
+_FULL_SIZE_CARD_BYTES = 8 << 30
+# Repeating a model's layers can make a value larger than any released model's, and than the default limit.
+_DEEP_SETTINGS = {"max_value_size": 512 << 20}
 _OPTIONS = ALWAYS_LOAD | {"staging_bytes": 32 << 20, "lookup_timeout": 30, "io_timeout": 60}
 _OWN_REQUESTS = 3  # The engine without a connector has blocks for this many requests of the maximum length.
 _REPLY_TOKENS = 40
@@ -189,18 +192,17 @@ class Checker:
 
 
 @contextmanager
-def start_checker(directory: Path, file_bytes: int | None = None) -> Iterator[Checker]:
+def start_checker(directory: Path, *, full_size: bool = False) -> Iterator[Checker]:
     """Start a card, a gateway and an emulator.
 
     Args:
         directory: Receives the engines' logs.
-        file_bytes: Put the card into a file of this size, instead of a smaller card in memory.
+        full_size: Prepare for released models, with a large card in a file and the gateway's default limits.
     """
     directory.mkdir(parents=True, exist_ok=True)
-    with (
-        temporary_emulator(real_models=True) as emulator,
-        LocalCluster(
-            capacity=file_bytes or _CARD_BYTES, persistent=bool(file_bytes), settings=GATEWAY_SETTINGS
-        ) as cluster,
-    ):
+    if full_size:
+        cluster = LocalCluster(capacity=_FULL_SIZE_CARD_BYTES, persistent=True, settings=GATEWAY_SETTINGS)
+    else:
+        cluster = LocalCluster(capacity=_CARD_BYTES, settings=GATEWAY_SETTINGS | _DEEP_SETTINGS)
+    with temporary_emulator(real_models=True) as emulator, cluster:
         yield Checker(emulator, cluster.gateway.socket, directory)
