@@ -4,7 +4,7 @@
 # are not part of config.json:
 #
 #   models        The names by which users know the models. Every entry needs this key.
-#   inside        The class of the released model, which contains this one. The entry is that class's config.json.
+#   inside        The released model's class, which contains this one. The entry is that class's config.json.
 #   standalone    Checkpoints name this class directly, although vLLM's code also chooses it by name.
 #   like          The model type whose defaults complete the entry, if its own class is remote or lacks them.
 #   text_only     Mock the tokenizer and processors, and omit the media encoders that fail to build.
