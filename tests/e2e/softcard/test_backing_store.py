@@ -7,6 +7,7 @@ import subprocess
 import threading
 from collections.abc import Iterator
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -18,6 +19,7 @@ from tests.support.addresses import LoopbackNet
 from tests.support.nvme_tcp import Host
 from tests.support.prerequisites import require_programs
 from tests.support.procs import wait_until
+from tests.support.server_user import token_in
 from tests.support.softcard import Card, card_cli, list_cards
 
 MIB = 1 << 20
@@ -213,7 +215,13 @@ class TestDevice:
         with LoopDevice(image) as device:
             for wanted, expected in [(32, 32), (16, 16), (48, 48), (64, 48)]:
                 extra = ("--file", device, "--direct")
-                card = Card(tmp_path / "cards", loopback_net.host(1), capacity=f"{wanted}M", extra=extra)
+                start = partial(Card, tmp_path / "cards", loopback_net.host(1), capacity=f"{wanted}M")
+                confirmation = []
+                if wanted == 16:
+                    with pytest.raises(AssertionError, match="--capacity was lowered") as refusal:
+                        start(extra=extra)
+                    confirmation.append(token_in(str(refusal.value)))
+                card = start(extra=[*extra, *confirmation])
                 with card, card.host() as host:
                     assert card.stats()["capacity"] == expected * MIB
                     queue = host.queue()
