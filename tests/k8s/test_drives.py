@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -59,18 +58,14 @@ def test_full_cards_keep_their_blocks_when_drives_are_added(release: Release) ->
     wait_card(release, 2, set())
 
 
-def test_higher_drives_per_card_merges_the_cards(release: Release) -> None:
+def test_higher_drives_per_card_merges_the_cards_once_it_is_confirmed(release: Release) -> None:
     storage = Storage(release.namespace)
     before = storage.serials(0, 1, 2)
-    release.upgrade("storage.drivesPerCard=8", "--wait", "--timeout=30m")
-    tokens: list[str] = []
-    for number in range(3):  # A pod whose cards are empty has merged them without a token.
-        log = release.namespace.kubectl("logs", f"akv-storage-{number}", "--container=cards")
-        tokens += set(re.findall(r"--discard-blocks (\w{8})", log))
-    assert tokens
-    confirmation = "\\,".join(tokens)  # Helm would split the value at a plain comma.
-    arguments = f"{{--drive-wait=5,--discard-blocks={confirmation}}}"
-    release.upgrade(f"storage.card.extraArgs={arguments}", "--wait", "--timeout=30m")
+    with keeps_blocks(release, release):
+        release.upgrade("storage.drivesPerCard=8", "--wait", "--timeout=30m")
+        release.wait_cards(6)
+    release.confirm_changes(3)
+    release.namespace.kubectl("rollout", "status", "statefulset/akv-storage", "--timeout=30m")
     wait_card(release, 3, {"card-missing"})
     for serial in before - storage.serials(0, 1, 2):
         storage.clustercli("cards", "forget", serial)
