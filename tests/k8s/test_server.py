@@ -79,15 +79,6 @@ def upgrade(release: Release, values: dict[str, Any]) -> None:
     wait_rolled_out(release)
 
 
-def change_drives(release: Release, drives: list[str]) -> None:
-    """Give the servers other drives, and confirm that their cards start empty."""
-    for engine in release.pods():
-        engine.store_prompt()  # An empty card would need no confirmation.
-    release.upgrade(f"server.drives={{{','.join(drives)}}}", "--wait=false")
-    release.confirm_changes(len(NODES))
-    wait_rolled_out(release)
-
-
 def wait_rolled_out(release: Release) -> None:
     release.namespace.kubectl("rollout", "status", "daemonset/akv-server", f"--timeout={TIMEOUT}s")
 
@@ -186,6 +177,19 @@ def test_lower_capacity_keeps_the_blocks_until_it_is_confirmed(release: Release)
         engine.wait_hit(engine.store_prompt())
         assert engine.call(f"/get/{prompt}") == 0
         assert "change-unconfirmed" not in engine.gateway.alarms()
+
+
+def test_added_and_removed_drives_need_a_confirmation(kubernetes: Kubernetes, release: Release) -> None:
+    for node in NODES:
+        mount_xfs(kubernetes, node, "/mnt/second")
+    # Both drives have the capacity of the previous test, and so form one card.
+    for drives in (f"{DRIVE},/mnt/second", DRIVE):
+        for engine in release.pods():
+            engine.store_prompt()  # An empty card would need no confirmation.
+        release.upgrade(f"server.drives={{{drives}}}", "--wait=false")
+        release.confirm_changes(len(NODES))
+        wait_rolled_out(release)
+    # The drive keeps its small size. Later tests add larger drives, which become cards of their own.
     upgrade(release, {"server": {"extraArgs": []}})
 
 
@@ -322,12 +326,12 @@ def test_server_serves_beside_unavailable_directories(kubernetes: Kubernetes, re
         mount_xfs(kubernetes, node, "/mnt/dead")
         mount_xfs(kubernetes, node, "/mnt/disks/used")
         node.run("ln", "--symbolic", "/mnt/disks/used", "/mnt/used")
-    change_drives(release, [DRIVE, "/mnt/used"])
+    upgrade(release, {"server": {"drives": [DRIVE, "/mnt/used"]}})
     for node in NODES:
         assert node.run("ls", "/mnt/disks/used/akv-cache.akv.akv")
         for directory in ("/mnt/dead", "/mnt/used"):
             node.run("xfs_io", "-x", "-c", "shutdown", directory)
-    change_drives(release, [DRIVE, "/mnt/used", *new])
+    upgrade(release, {"server": {"drives": [DRIVE, "/mnt/used", *new]}})
     for engine in release.pods():
         engine.wait_hit(engine.store_prompt())
         assert not engine.node.run("ls", "/mnt/unmounted")
@@ -338,12 +342,12 @@ def test_server_serves_beside_unavailable_directories(kubernetes: Kubernetes, re
 
 
 def test_server_serves_beside_a_missing_drive_in_the_root_directory(release: Release) -> None:
-    change_drives(release, [DRIVE, "/missing", "/mnt/outside"])
+    upgrade(release, {"server": {"drives": [DRIVE, "/missing", "/mnt/outside"]}})
     for engine in release.pods():
         engine.wait_hit(engine.store_prompt())
         assert "/missing" in engine.gateway.alarms()
         assert engine.node.run("ls", "/run/outside/akv-cache.akv.akv")
-    change_drives(release, [DRIVE])
+    upgrade(release, {"server": {"drives": [DRIVE]}})
 
 
 def test_users_init_container_provides_the_only_drive_as_a_link(release: Release) -> None:
