@@ -115,8 +115,7 @@ def _describe_hooks(sources: Sources) -> object:
 def _describe_config(sources: Sources) -> object:
     model = runtime_context.process_model_config()
     settings = runtime_context.get_model()
-    execution = runtime_context.get_exec()
-    features = execution.features
+    features = runtime_context.get_exec().features
     hf_config = model.hf_config.to_json_string(use_diff=False)  # Includes --json-model-override-args.
     return {
         "hf_config": sources.settings(json.loads(hf_config)),
@@ -129,10 +128,6 @@ def _describe_config(sources: Sources) -> object:
             settings.inkling2_loop_share_cache,
         ],
         "replay": [features.enable_encoder_swa_bounded_replay, features.enable_decoder_swa_bounded_replay],
-        "diffusion": [
-            execution.dllm.dllm_algorithm,
-            sources.settings(execution.dllm.dllm_algorithm_config, "path"),
-        ],
         "lora_modules": runtime_context.get_lora().lora_target_modules,
     }
 
