@@ -55,6 +55,7 @@ DOCUMENTS: dict[str, dict[str, Any]] = {
             gateways=[
                 cache_pb2.ConnectedGateway(
                     capacity=cache_pb2.GatewayCapacity(),
+                    unencrypted_paths=["a"],
                     control_version=cache_pb2.Version(),
                     dataplane_version=cache_pb2.Version(),
                 )
@@ -116,7 +117,7 @@ TYPES = {
     **dict.fromkeys(("dwpd", "rated_dwpd", "amplification"), "float"),
     **dict.fromkeys(("gateway_id", "hostname", "certificate", "error"), "str"),
     **dict.fromkeys(("late", "lower_bound", "in_memory", "above_rating"), "bool"),
-    **dict.fromkeys(("over_quota", "models", "differing_parts"), "list of str"),
+    **dict.fromkeys(("over_quota", "models", "differing_parts", "unencrypted_paths"), "list of str"),
     **dict.fromkeys(("missed_blocks", "parts", "drives"), "object"),
     **dict.fromkeys(("engines", "unlisted_engine_groups"), "int"),
     "engine_groups": "list of object",
