@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import hmac
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -26,14 +27,14 @@ class PeerSecret:
 
     @classmethod
     def read(cls, file: Path) -> PeerSecret:
-        """Read the secret. Surrounding whitespace is ignored, because editors add and remove newlines.
+        """Read the secret, without the byte order mark and the surrounding whitespace that editors add.
 
         Raises:
             ServerError: The file is unreadable, too short, or accessible to other users.
         """
         try:
             path = require_trusted(file, sudo_user=True) if acts_as_root() else file
-            value = read_bounded(path, _MAX_BYTES).strip()
+            value = read_bounded(path, _MAX_BYTES).removeprefix(codecs.BOM_UTF8).strip()
             problem = permission_problem(path.stat().st_mode)
         except UntrustedPathError as error:
             fix = "pass a copy that only root can change"
