@@ -25,14 +25,22 @@ class Change:
     Attributes:
         loss: What the change would discard, and why.
         token: The value of `--discard-blocks` that confirms this change, and no other.
+        has_other_token: The user has passed `--discard-blocks`, but with another value.
     """
 
     loss: str
     token: str
+    has_other_token: bool = False
 
     @property
     def option(self) -> str:
         return f"--discard-blocks {self.token}"
+
+    @property
+    def advice(self) -> str:
+        if self.has_other_token:
+            return f"The given token does not match this change. To confirm it, use {self.option}"
+        return f"To confirm this change, add {self.option}"
 
 
 class UnconfirmedChangeError(Exception):
@@ -41,7 +49,7 @@ class UnconfirmedChangeError(Exception):
     def __init__(self, change: Change) -> None:
         super().__init__(
             f"nothing was changed, because that would discard {change.loss}. To keep them, use the previous "
-            f"options. To confirm this change, add {change.option}"
+            f"options. {change.advice}"
         )
         self.change = change
 
@@ -66,9 +74,9 @@ def unconfirmed_change(losses: Sequence[Loss], request: Iterable[object]) -> tup
     return Change(text, token_of([*cards, *request])), [loss for loss, _ in counted]
 
 
-async def take_inventory(drives: Sequence[Drive], default_file: Path) -> Inventory:
-    """Inspect the drives and the default file. A device is also found if its name has changed."""
-    found = await _inspect_all({default_file, *(drive.path for drive in drives)})
+async def take_inventory(drives: Sequence[Drive], unused: Iterable[Path]) -> Inventory:
+    """Inspect the drives and the `unused` paths. A device is also found if its name has changed."""
+    found = await _inspect_all({*unused, *(drive.path for drive in drives)})
     missing = {drive.id for drive in drives if drive.is_device} - {contents.id for contents in found.values()}
     if missing:
         devices = await _inspect_all(Path("/dev", device.name) for device in BLOCK_DEVICES.iterdir())

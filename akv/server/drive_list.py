@@ -28,7 +28,7 @@ from akv.server.drive_files import (
 from akv.server.drive_plan import CARD_FILE, CardSpec, Drive, Label, plan_cards
 from akv.server.errors import DriveUnavailableError, ServerError
 from akv.server.inspection import Contents
-from akv.server.saved_drives import DriveList, is_default_file, load_drives, save_drives
+from akv.server.saved_drives import DriveList, departed_paths, is_default_file, load_drives, save_drives
 from akv.server.volumes import has_direct_io, has_fallocate, nearest_existing
 from controlplane.base.disk_errors import read_only_failure
 from controlplane.base.logging import get_logger
@@ -109,7 +109,9 @@ def choose_cards(  # noqa: PLR0913
         cards = plan_cards(drives, labels, saved.cards, width, _serials(seed))
         if len(cards) > MAX_CARD_LIMIT:
             raise ServerError(f"{len(cards)} cards are more than {MAX_CARD_LIMIT}; raise --drives-per-card")
-        return approve(saved, replace(saved, drives_per_card=width, cards=cards, unavailable=files))
+        earlier = departed_paths(saved, drives)
+        planned = replace(saved, drives_per_card=width, cards=cards, unavailable=files, earlier=earlier)
+        return approve(saved, planned)
 
     planned = plan(drives)
     if dry_run:
@@ -155,7 +157,7 @@ def _log_changes(previous: Sequence[CardSpec], cards: Sequence[CardSpec], capaci
     listed = [drive for card in cards for drive in card.drives]
     for file in (drive for card in previous for drive in card.drives if not drive.is_device):
         is_unused = all(file.id != drive.id and file.path != drive.path for drive in listed)
-        if is_unused and (file.mount or not is_empty_card(file.path)):
+        if is_unused and not is_default_file(file):
             fix = "name it as the drive to use it again, or remove it to free its space"
             log.warning("A cache file is no longer used", file=str(file.path), fix=fix)
 

@@ -68,9 +68,8 @@ class Cause(Enum):
     GIVEN_UP_CLEARS = auto()
     OTHER_FORMAT = auto()
     LOST_CLEARS = auto()
-    REPAIR = (
-        auto()
-    )  # The result of a fault, such as a drive that leaves or returns. It needs no confirmation.
+    # The result of a fault, such as a drive that leaves or returns. It needs no confirmation.
+    REPAIR = auto()
     DRIVES = auto()
     LAYOUT = auto()
 
@@ -142,10 +141,11 @@ def _loss_of(stored: StoredCard, saved: DriveList, planned: DriveList, condition
         return Loss(stored, Cause.OTHER_FORMAT, stored.label.other_format)
     if stored.found and _lacks_clears(stored.label, saved, conditions):
         cause = Cause.REPAIR if stored.listed and conditions.has_damaged_clears else Cause.LOST_CLEARS
-        return Loss(stored, cause, "the server's directory lacks a clear that their card has seen")
+        return Loss(stored, cause, "the server has lost or given up a clear that may apply to them")
     if not _keeps_drives(stored, card):
         cause = Cause.REPAIR if stored.listed and _is_repair(saved, planned) else Cause.DRIVES
-        return Loss(stored, cause, "the drives of their card change")
+        paths = ", ".join(sorted(str(drive.path) for drive in card.drives))
+        return Loss(stored, cause, f"their card would change to {paths}")
     reason = _layout_change(stored, card, conditions)
     return Loss(stored, Cause.LAYOUT, reason) if reason else None
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -20,6 +21,7 @@ from controlplane.base.trusted_paths import require_trusted, resolve_trusted
 DRIVES_FILE = "drives.json"
 # Version 1 has only the fields `drives_per_card` and `cards`.
 DRIVES_VERSION = 2
+_MAX_EARLIER_PATHS = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +35,7 @@ class DriveList:
             because the installer confirms a change that only the unit's next start carries out.
         lost_clears: The format numbers of cards that have seen a clear which the server lacks. The watermark
             cannot show that any more once a later clear has raised it.
+        earlier: The paths of the drives that have left the list, latest first. They may still hold blocks.
     """
 
     drives_per_card: int
@@ -41,6 +44,7 @@ class DriveList:
     dropped: tuple[int, ...] = ()
     discarded: tuple[int, ...] = ()
     lost_clears: tuple[int, ...] = ()
+    earlier: tuple[Path, ...] = ()
     version: int = 1
 
     @property
@@ -95,6 +99,13 @@ def saved_cards(state: Path) -> list[CardSpec]:
 def saved_named_drives(state: Path) -> list[Drive]:
     """Return the drives of the last run, without the default file."""
     return [drive for drive in load_drives(state).drives if not is_default_file(drive)]
+
+
+def departed_paths(saved: DriveList, drives: Sequence[Drive]) -> tuple[Path, ...]:
+    """Return the value of `DriveList.earlier` for a list of `drives` that replaces `saved`."""
+    named = (drive.path for drive in saved.drives if not is_default_file(drive))
+    used = {drive.path for drive in drives}
+    return tuple(path for path in (*named, *saved.earlier) if path not in used)[:_MAX_EARLIER_PATHS]
 
 
 def is_default_file(drive: Drive) -> bool:

@@ -156,7 +156,8 @@ class StartPlanner:
         self._inherit_clears(previous)
         if self._conditions(previous).given_up:
             self.options = self._alone()
-        stored = list(stored_cards(saved, refused.found))
+        ids = {drive.id for drive in previous.drives}
+        stored = [card for card in stored_cards(saved, refused.found) if card.drive_ids & ids]
         if not all(card.label.fits_rdma for card in stored):
             over_tcp = (CardAddress("tcp", address.host) for address in self.options.card_addresses)
             self.options = replace(self.options, card_addresses=list(dict.fromkeys(over_tcp)))
@@ -210,9 +211,11 @@ class StartPlanner:
         *,
         may_confirm: bool = True,
     ) -> _Review:
-        default_file = resolve_trusted(self.options.paths.state) / CARD_FILE
-        found = asyncio.run(take_inventory([*saved.drives, *planned.drives], default_file))
         terms = conditions(planned)
+        unused = [resolve_trusted(self.options.paths.state) / CARD_FILE]
+        if terms.given_up:  # Giving up a clear also costs the blocks on the drives of earlier starts.
+            unused += saved.earlier
+        found = asyncio.run(take_inventory([*saved.drives, *planned.drives], unused))
         losses = find_losses(saved, planned, found, terms)
         open_losses = [
             loss
@@ -225,8 +228,9 @@ class StartPlanner:
         if terms.given_up and peers:
             request += [peers.group.secret_id, *peers.names]
         change, refused = unconfirmed_change([] if self._discards_all else open_losses, request)
-        if change is not None and may_confirm and change.token in self.request.tokens:
+        if change is None or (may_confirm and change.token in self.request.tokens):
             return _Review(planned, found, losses)
+        change = replace(change, has_other_token=any(self.request.tokens))
         return _Review(planned, found, losses, refused, change)
 
     def _conditions(self, planned: DriveList) -> Conditions:
@@ -266,7 +270,9 @@ class StartPlanner:
         token = token_of([*versions.items(), *request.named, f"{request.capacity} {request.width}"])
         if token not in request.tokens:
             files = ", ".join(map(str, versions))
-            return Change(f"all blocks on its drives (a later release wrote {files})", token)
+            return Change(
+                f"all blocks on its drives (a later release wrote {files})", token, any(request.tokens)
+            )
         self._discards_all = True
         if not dry_run:
             if list(versions) != [paths.state / DRIVES_FILE]:

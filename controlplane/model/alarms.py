@@ -62,8 +62,8 @@ def drive_alarms(serial: str, warnings: Iterable[DriveWarning]) -> Iterator[Alar
 
 def change_alarm(host: str, token: str, kept: str = "the blocks that its log names") -> Alarm:
     """Return the alarm of a host that has started without a change, which would have discarded `kept`."""
-    text = f"the server has left untouched {kept}"
-    remedy = f"to discard them, restart with --discard-blocks {token}; to keep them, undo the change"
+    text = f"the server has started without a change that would discard {kept}"
+    remedy = f"to make the change, restart with --discard-blocks {token}; to keep the blocks, undo it"
     return Alarm("warning", "change-unconfirmed", host, text, remedy)
 
 

@@ -20,10 +20,11 @@ WIDTH = 4
 
 
 def _record(directory: Path) -> Recording:
-    save_drives(
-        directory,
-        DriveList(WIDTH, CARDS, (Path("/mnt/b/akv.card"),), dropped=(4,), discarded=(5,), lost_clears=(6,)),
+    unavailable, earlier = (Path("/mnt/b/akv.card"),), (Path("/mnt/c/akv.card"),)
+    drives = DriveList(
+        WIDTH, CARDS, unavailable, dropped=(4,), discarded=(5,), lost_clears=(6,), earlier=earlier
     )
+    save_drives(directory, drives)
     schema = without_prose(TypeAdapter(DriveList).json_schema())
     return {"exact": {"file": (directory / DRIVES_FILE).read_text(encoding="utf-8"), "schema": schema}}
 

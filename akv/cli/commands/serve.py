@@ -24,7 +24,7 @@ from akv.cli.commands.options import (
     parse_path,
     size_option,
 )
-from akv.cli.commands.serve_output import announce, print_cards, require_a_card, warn_of_trial_files
+from akv.cli.commands.serve_output import announce, print_cards, print_unused_files, require_a_card
 from akv.cli.local.cluster import check_directory_name
 from akv.cli.local.process import LocalClusterError
 from akv.server import service
@@ -348,7 +348,7 @@ def serve(  # noqa: PLR0913
     def choose() -> StartPlan:
         plan = planner().prepare() if prepare else planner().plan()
         if named_drives and not plan.options.unconfirmed:
-            warn_of_trial_files(paths, plan.cards)
+            print_unused_files(paths, plan.cards)
         return plan
 
     if not prepare and not cluster_dir:  # The restrictions on the path apply only to the gateway's sockets.

@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from akv.server.components import Server
-from akv.server.drive_plan import CARD_FILE, CardSpec
+from akv.server.drive_plan import CardSpec
 from akv.server.errors import ServerError
 from akv.server.gateway import Gateway
 from akv.server.health.checks import check_socket
@@ -19,6 +19,7 @@ from akv.server.health.encryption import check_encryption
 from akv.server.health.snapshot import Snapshot
 from akv.server.peers.joining import REPEAT_ADVICE
 from akv.server.peers.protocol import PEER_PORT
+from akv.server.unused_file import describe_unused_file
 from controlplane.base.programs import find_program
 from controlplane.base.server_paths import ServerPaths, default_paths, user_paths
 from controlplane.base.units import format_bytes
@@ -30,7 +31,7 @@ def print_cards(cards: Sequence[CardSpec]) -> None:
         print(f"Card:    {card.serial}  {format_bytes(card.capacity)}  {names}")
 
 
-def warn_of_trial_files(paths: ServerPaths, cards: Sequence[CardSpec]) -> None:
+def print_unused_files(paths: ServerPaths, cards: Sequence[CardSpec]) -> None:
     """Print a note about each unused cache file that an earlier `akv serve` without drives created.
 
     Such a run was usually without sudo, so the directory of the user who invoked sudo is checked too.
@@ -39,14 +40,9 @@ def warn_of_trial_files(paths: ServerPaths, cards: Sequence[CardSpec]) -> None:
     with suppress(KeyError, ValueError):
         home = pwd.getpwuid(int(os.environ["SUDO_UID"])).pw_dir
         directories.add(Path(home, ".cache/akv", user_paths().state.name))
-    listed = {str(drive.path) for card in cards for drive in card.drives}
-    for file in (str(directory / CARD_FILE) for directory in directories):
-        if os.path.isfile(file) and os.path.realpath(file) not in listed:
-            size = format_bytes(os.path.getsize(file))
-            print(
-                f"Note:    A trial left a cache file of {size}. To use its blocks, name it as the drive. To "
-                f"remove the file: rm {shlex.quote(file)}"
-            )
+    for directory in directories:
+        if note := describe_unused_file(directory, cards):
+            print(f"Note:    {note}")
 
 
 def announce(server: Server, snapshot: Snapshot) -> None:
@@ -91,7 +87,7 @@ def _print_notes(server: Server) -> None:
     if server.clears.given_up:
         print(f"Note:    {server.clears.given_up.text}; {REPEAT_ADVICE}")
     if change := server.options.unconfirmed:
-        print(f"Note:    This start has left untouched {change.loss}. To discard them, add {change.option}")
+        print(f"Note:    This start omits a change that would discard {change.loss}. {change.advice}")
 
 
 def require_a_card(_server: Server, snapshot: Snapshot) -> None:

@@ -14,6 +14,7 @@ from akv.server.drive_plan import CARD_FILE, CardSpec
 from akv.server.errors import ServerError
 from akv.server.saved_drives import saved_cards
 from akv.server.unattended import is_unattended
+from akv.server.unused_file import describe_unused_file
 from controlplane.base.programs import python_module
 from controlplane.base.server_paths import ServerPaths, default_paths
 from controlplane.base.units import format_bytes
@@ -43,7 +44,7 @@ def provide_gateway(choice: GatewayChoice, space: CacheSpace) -> None:
     if not may_start:
         join_server(paths)
     elif _ensure_server(paths, space):
-        _print_location(saved_cards(paths.state))
+        _print_location(paths)
         return
     if space.is_given:
         try:
@@ -68,7 +69,8 @@ def _ensure_server(paths: ServerPaths, space: CacheSpace) -> bool:
     return ensure_server(paths, command, space.drives)
 
 
-def _print_location(cards: Sequence[CardSpec]) -> None:
+def _print_location(paths: ServerPaths) -> None:
+    cards = saved_cards(paths.state)
     if not cards:  # The server's settings name the cards of a cluster.
         return
     size = format_bytes(sum(card.capacity for card in cards))
@@ -77,6 +79,8 @@ def _print_location(cards: Sequence[CardSpec]) -> None:
         "change that",
         file=sys.stderr,
     )
+    if note := describe_unused_file(paths.state, cards):
+        print(f"akv: {note}", file=sys.stderr)
 
 
 def _compare_with_server(paths: ServerPaths, space: CacheSpace) -> None:

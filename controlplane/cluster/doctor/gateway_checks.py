@@ -10,7 +10,7 @@ from akv.v1 import cache_pb2 as pb
 from controlplane.base.throughput import WORKER_RATE, workers_for_rate
 from controlplane.cluster.doctor.findings import Finding, ok, warning
 
-PLAIN_TCP_ALLOWED = "plain TCP, which allow_plain_tcp permits on this host"
+PLAIN_TCP_ALLOWED = "any plain TCP that allow_plain_tcp permits on this host"
 _NAME = "gateway-speed"
 _MAX_FINDINGS = 8
 _MAX_NAMED_HOSTS = 3

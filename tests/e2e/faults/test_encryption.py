@@ -106,5 +106,5 @@ def test_a_storage_hosts_start_text_shows_allowed_plain_tcp(short_path: Path) ->
         assert "Network: all blocks between hosts are encrypted with TLS" in server.program.lines
         server.stop()
         server.start(*options, "--allow-plain-tcp")
-        line = "Network: not encrypted: plain TCP, which allow_plain_tcp permits on this host"
+        line = "Network: not encrypted: any plain TCP that allow_plain_tcp permits on this host"
         assert line in server.program.lines

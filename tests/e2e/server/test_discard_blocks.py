@@ -60,10 +60,11 @@ def run_job(
 
 def test_trial_on_another_drive_keeps_the_default_file(user: ServerUser, memory_drive: Path) -> None:
     assert run_job(user, SMALL, *STORE)[0] == str(BLOCKS)
-    hits, errors = run_job(user, "--drive", memory_drive, HALF, *COUNT)
-    assert hits == "0"
+    for options in (("--drive", memory_drive, HALF), ()):
+        hits, errors = run_job(user, *options, *COUNT)
+        assert hits == "0"
+        assert f"{user.directory}/akv.card holds an earlier cache" in errors
     assert run_job(user, "--drive", user.directory, *COUNT)[0] == str(BLOCKS)
-    assert str(user.directory / "akv.card") in errors
     assert run_job(user, *COUNT)[0] == str(BLOCKS)
 
 
@@ -85,7 +86,9 @@ def test_token_confirms_one_smaller_capacity_and_no_other_change(user: ServerUse
     message = user.refusal(SMALL)
     assert f"{BLOCKS} blocks (2 MiB) on {drive}/akv.card" in message
     token = token_in(message)
-    assert token_in(user.refusal(HALF, token)) != token
+    message = user.refusal(HALF, token)
+    assert "The given token does not match" in message
+    assert token_in(message) != token
     assert stored_files(user.home) == before
 
     with user.serve(SMALL, token) as server:
@@ -221,6 +224,19 @@ def test_joining_peers_with_a_clear_needs_the_token_and_leaving_does_not(
     for options in ((), sharing):
         with user.serve(*options) as server:
             server.assert_blocks_and_clear_hold()
+
+
+def test_joining_peers_counts_the_blocks_on_earlier_drives(
+    user: ServerUser, loopback_net: LoopbackNet
+) -> None:
+    earlier = user.folder("a")
+    with user.serve(SMALL, earlier) as server:
+        server.store_and_clear()
+    with user.serve(SMALL, user.folder("b")):
+        pass
+    assert f"on {earlier}/akv.card" in user.refusal(*peer_options(user, loopback_net.host(1)))
+    with user.serve(earlier) as server:
+        server.assert_blocks_and_clear_hold()
 
 
 def test_directory_without_the_clears_neither_empties_nor_serves_the_drive(user: ServerUser) -> None:

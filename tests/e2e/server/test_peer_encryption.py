@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.root, pytest.mark.unavailable(namespace_skip_reason())
 
 CAPACITY = "--capacity=256M"
 ENCRYPTED = "Network: all blocks between hosts are encrypted with TLS"
-PLAIN_TCP_ALLOWED = "Network: not encrypted: plain TCP, which allow_plain_tcp permits on this host"
+PLAIN_TCP_ALLOWED = "Network: not encrypted: any plain TCP that allow_plain_tcp permits on this host"
 
 
 def network_lines(server: PeerServer) -> list[str]:
