@@ -114,9 +114,10 @@ def test_resident_blocks_of_growing_chains_are_usable(
                 put(client, keys[start:end], [] if writer == "omits prefix" else keys[:start], size)
         resident = sum(card.stats()["keys"] for card in added) / (2 if options else 1)
         assert sum(card.stats()["evictions"] for card in added) > 0
+        used = sum(card.stats()["keys"] > 0 for card in added)  # Hashing may give a card no chain.
         found = usable(client, chains, size)
     print(f"{found} of {resident} resident blocks are usable")
-    assert resident > 400
+    assert resident > 400 * used / cards
     assert found >= 0.8 * resident
 
 
