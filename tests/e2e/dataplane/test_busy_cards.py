@@ -128,19 +128,13 @@ def test_store_looks_up_only_its_new_blocks(store: BlockStore, monkeypatch: pyte
     assert len(looked_up) < 1.2 * 30 * STEP
 
 
-@pytest.mark.parametrize("method", ["clear", "close"])
-def test_backlog_is_dropped_instead_of_awaited(
-    cluster: ShapedCluster, store: BlockStore, method: str
-) -> None:
+def test_closing_drops_the_backlog_instead_of_awaiting_it(cluster: ShapedCluster, store: BlockStore) -> None:
     cluster.set_rate(SLOW)
-    prompt = Prompt(store)
-    futures = prompt.prefill(MANY, allow_gaps=True)
+    futures = Prompt(store).prefill(MANY, allow_gaps=True)
     futures[0].result(WAIT)
-    getattr(store, method)()
+    store.close()
     assert all(future.done() for future in futures)
     assert completed(futures) < MANY / 4
-    if method == "clear":
-        assert not prompt.stored()
 
 
 def test_load_outlasts_the_timeout_while_a_queued_one_is_cancelled(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import stat
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -29,6 +30,7 @@ from tests.support.local_reads import (
     wait_self_tests,
 )
 from tests.support.procs import mark_logs, wait_until
+from tests.support.server_user import token_in
 from tests.support.softcard import Card, list_cards
 from tests.support.tenant_values import ALICE, BOB, fill_with_canary, written_bytes
 
@@ -65,7 +67,13 @@ def restart(rig: Rig, card: Card, drives: list[Path], layout: str) -> Card:
     card.kill()
     capacity = DRIVE_BYTES - 2 * MIB if layout == "smaller" else DRIVE_BYTES
     kept = drives[1:] if layout == "fewer-drives" else drives
-    restarted = rig.card(kept, NO_SHARES, "--drive-wait-s=0", capacity=capacity, replaces=card)
+    start = partial(rig.card, kept, NO_SHARES, "--drive-wait-s=0", capacity=capacity, replaces=card)
+    confirmation = []
+    if layout != "same":
+        with pytest.raises(AssertionError, match="would discard") as refusal:
+            start()
+        confirmation.append(token_in(str(refusal.value)))
+    restarted = start(*confirmation)
     assert (restarted.stats()["keys"] > 0) == (layout == "same")
     return restarted
 
