@@ -76,9 +76,10 @@ def test_one_server_guide(drives: tuple[Path, Path], tmp_path: Path) -> None:
 
         assert "The drives keep their blocks" in server.press_ctrl_c()
         assert "usermod -aG inference" in guide.run(user)
-        assert user.run(f"cat {tmp_path}/root/var/lib/akv/drives.json") == user.run(
-            "cat /var/lib/akv/drives.json"
+        installed, original = (
+            json.loads(user.run(f"cat {root}/var/lib/akv/drives.json")) for root in (tmp_path / "root", "")
         )
+        assert installed == original | {"earlier": []}  # The test's root has not seen the trial's drive.
 
 
 @pytest.mark.root
