@@ -136,7 +136,7 @@ def is_empty_card(file: Path) -> bool:
 
 
 def remove_empty_default_file(state: Path, cards: Sequence[CardSpec]) -> None:
-    """Remove the default file if it is empty and `cards` has replaced it. The caller must lock `state`."""
+    """Remove an empty default file that none of `cards` uses. The caller must lock `state`."""
     trial = resolve_trusted(state) / CARD_FILE
     is_used = any(_identity(drive.path) == _identity(trial) for card in cards for drive in card.drives)
     if not is_used and is_empty_card(trial):

@@ -13,7 +13,7 @@ from controlplane.base.server_paths import ServerPaths
 from controlplane.base.trusted_paths import require_trusted
 from dataplane.saved_generations import GenerationsFile, SavedGenerations
 
-# The version of the directory's place and entries, and of each file in it that has no version of its own.
+# Covers the directory's location, the names of the entries, and the format of every unversioned file.
 # Versions 1 and 2 have no `VERSION_FILE`. Version 1 is not named after the host (see earlier_directory.py).
 DIRECTORY_VERSION = 3
 

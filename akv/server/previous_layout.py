@@ -28,7 +28,7 @@ def _cards_from_labels(saved: DriveList, refused: DriveList, found: Inventory) -
 
 
 def _as_labelled(drive: Drive, saved: DriveList, found: Inventory) -> Drive:
-    """Return the drive with its current path, and with the capacity at which it keeps its blocks."""
+    """Return the drive with the current path, and with the label's capacity, which preserves the blocks."""
     paths = [path for path, contents in found.items() if contents.id == drive.id]
     if not paths:
         return drive

@@ -164,7 +164,7 @@ class StartPlanner:
         review = self._review(saved, previous, self._conditions, may_confirm=False)
         if (lost_clears := _lost_clears(saved, review)) != saved.lost_clears:
             save_drives(state, replace(saved, lost_clears=lost_clears))
-        # A drive that the user has removed may no longer be mounted. Its card would drop it as failed.
+        # A removed drive may be unmounted, and a started card would then drop that drive as failed.
         named = {drive.id for drive in refused.planned.drives}
         removed = {drive_id for card in stored for drive_id in card.awaited} - named
         held = _cards_of(review.refused, cards) + [card for card in cards if card.drive_ids & removed]
@@ -257,7 +257,7 @@ class StartPlanner:
             earlier.save_clears()
 
     def _later_change(self, *, dry_run: bool = False) -> Change | None:
-        """Return the change that would replace a later release's files, or make it if it is confirmed."""
+        """Reset a later release's files if a token confirms that. Otherwise, return the refused change."""
         paths = self.options.paths
         clears = GenerationsFile(paths.work)
         versions = {file: file_version(file) for file in later_state_files(paths)}

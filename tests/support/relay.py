@@ -46,7 +46,7 @@ _POLL_SECONDS = 0.1
 
 
 class Fault(Enum):
-    """What the relay does to the traffic."""
+    """The relay's action on the traffic."""
 
     ALTER_STORES = auto()
     ALTER_READS = auto()

@@ -94,7 +94,7 @@ enum class CardFault : std::uint8_t {
 // Returns the fault's name with hyphens, such as "command-errors", or "" for none.
 [[nodiscard]] std::string_view to_string(CardFault fault) noexcept;
 
-// What keeps a path's traffic from being read or altered on the network.
+// The protection of a path's traffic against being read or altered on the network.
 enum class Protection : std::uint8_t {
   unknown,  // the path is not live
   tls,
