@@ -31,7 +31,7 @@ from akv.cli.replay.workload import DEFAULT_CONCURRENCY, Workload, read_workload
 from akv.cli.sizing.config_file import read_files
 from akv.cli.sizing.footprint import AUTO, Footprint, derive_footprint, given_footprint
 from akv.cli.sizing.layout import DTYPE_BYTES, Engine
-from akv.cli.sizing.report import SUFFICIENT_SHARE, Hardware, Report, build_report
+from akv.cli.sizing.report import MEMORY_TIER_SHARE, SUFFICIENT_SHARE, Hardware, Report, build_report
 from controlplane.base.units import format_bytes
 
 _CHAT_REQUESTS = 12_000  # About an hour of the synthetic chat trace.
@@ -91,7 +91,12 @@ def size(  # noqa: PLR0913
     ] = None,
     host_memory: Annotated[
         int,
-        size_option(0, MAX_SIZE, "Memory that all engines could use as a cache instead. Default: 1T."),
+        size_option(
+            0,
+            MAX_SIZE,
+            f"Memory that is available while the engines run. The memory tier takes {MEMORY_TIER_SHARE:.0%} "
+            "of it. Pass 0 for no tier. Default: 1T.",
+        ),
     ] = Hardware.host_memory_bytes,
     drives: Annotated[int, integer_option(1, 4096, "Number of drives.")] = Hardware.drives,
     drive_size: Annotated[
@@ -103,7 +108,7 @@ def size(  # noqa: PLR0913
     dwpd: Annotated[float, _rate_option("One drive's rated writes per day.")] = Hardware.dwpd,
     as_json: JsonFlag = False,
 ) -> None:
-    """Predict the hit ratio by capacity, the gain over host memory, and the drives' wear and restore rate."""
+    """Predict the hit ratio by capacity, the share of hits from memory, and what the drives need."""
     if trace and workload:
         raise typer.BadParameter("conflicts with --trace: drop one of them", param_hint="--workload")
     workload = workload or "agent"
@@ -157,26 +162,39 @@ def _print(model: str, source: str, report: Report) -> None:
 
 def _findings(report: Report) -> Iterator[tuple[str, str]]:
     hardware = report.hardware
-    sufficient = f"{format_bytes(report.sufficient_bytes)} gets {SUFFICIENT_SHARE:.0%} of those hits"
-    yield "Unlimited", f"hits {report.unlimited_hit_ratio:.1%} of the prompt tokens; {sufficient}"
+    tiered = report.tiered
+    yield "Unlimited", f"hits {report.unlimited_hit_ratio:.1%} of the prompt tokens"
 
-    memory = format_bytes(hardware.host_memory_bytes)
-    yield "Memory", f"{memory} of host memory alone hits {report.host_memory_hit_ratio:.1%}"
+    capacity = format_bytes(tiered.needed_drive_bytes)
+    reads = f"{tiered.needed_read_bytes_per_s / 1e9:,.2f} GB/s"
+    needed = (
+        f"drives of {capacity} that read {reads}" if tiered.needed_drive_bytes else "only the memory tier"
+    )
+    yield "Needed", f"{needed}, for {SUFFICIENT_SHARE:.0%} of those hits"
 
-    drives = f"{hardware.drives} x {format_bytes(hardware.drive_bytes)} hit {report.on_drives.hit_ratio:.1%}"
-    gain = round(100 * report.gain_over_host_memory)
+    tier = format_bytes(tiered.memory_tier_bytes)
+    origin = f"{MEMORY_TIER_SHARE:.0%} of {format_bytes(hardware.host_memory_bytes)} available"
+    memory = f"a tier of {tier} ({origin}) serves {tiered.memory_share:.1%} of the hits"
+    yield "Memory", memory if tiered.memory_tier_bytes else "no memory tier"
+
+    drives = f"{hardware.drives} x {format_bytes(hardware.drive_bytes)}"
+    yield "Drives", f"{drives} serve {tiered.drive_share:.1%} of the hits"
+
+    gain = round(100 * tiered.gain_over_memory_tier)
     comparison = f"{gain}% less prefill than with" if gain else "no gain over"
-    yield "Drives", f"{drives}: {comparison} memory alone"
+    yield "Together", f"they hit {tiered.hit_ratio:.1%}: {comparison} the tier alone"
 
     wear = report.on_drives.drive_writes_per_day
     if wear > hardware.dwpd:
         rating = f"a rating of {hardware.dwpd:g} needs {format_bytes(report.endurance_bytes)}"
     else:
         rating = f"within the rating of {hardware.dwpd:g}"
-    yield "Wear", f"{wear:,.1f} drive writes per day (DWPD); {rating}"
+    # The wear is that of the drives alone, which would miss and rewrite blocks that a larger tier keeps.
+    bound = "at most " if tiered.hit_ratio > report.on_drives.hit_ratio else ""
+    yield "Wear", f"{bound}{wear:,.1f} drive writes per day (DWPD); {rating}"
 
     speed = f"{hardware.drives} x {hardware.drive_bytes_per_s / 1e9:g} GB/s"
-    demand = f"the hits need {report.hit_tokens_per_s:,.0f}"
+    demand = f"the drives' hits need {tiered.drive_tokens_per_s:,.0f}"
     yield "Restores", f"up to {report.restore_tokens_per_s:,.0f} tokens/s at {speed}; {demand}"
 
 

@@ -17,6 +17,8 @@ from controlplane.base.throughput import DRIVE_RATE
 VALUE_OVERHEAD_BYTES = 64 + 128
 # A capacity is sufficient if it gets this share of an unlimited cache's hits.
 SUFFICIENT_SHARE = 0.99
+# The share of the host's available memory that the gateway's memory tier takes by default.
+MEMORY_TIER_SHARE = 0.75
 # Conservative figures for a full software card under agent traffic, from docs/design/eviction.md.
 _WRITE_AMPLIFICATION = 1.1
 _LIVE_SHARE = 0.85
@@ -32,7 +34,7 @@ class Hardware:
     """The memory and the drives of all engines together. The defaults describe a server with eight GPUs.
 
     Attributes:
-        host_memory_bytes: The memory that the engines could use as a cache instead of akv.
+        host_memory_bytes: The memory that is available while the engines run.
         drive_bytes_per_s: One drive's read throughput.
         dwpd: The drives' rated writes per day.
     """
@@ -42,6 +44,10 @@ class Hardware:
     drive_bytes: int = 3840 * 10**9
     drive_bytes_per_s: float = DRIVE_RATE
     dwpd: float = DEFAULT_DWPD
+
+    @property
+    def memory_tier_bytes(self) -> int:
+        return int(self.host_memory_bytes * MEMORY_TIER_SHARE)
 
 
 @dataclass(frozen=True)
@@ -62,6 +68,31 @@ class Point:
 
 
 @dataclass(frozen=True)
+class Tiered:
+    """The prediction for the memory tier in front of the drives.
+
+    Attributes:
+        hit_ratio: The share of prompt tokens that memory or the drives hold.
+        memory_share: The share of those hits that memory serves.
+        drive_share: The share of those hits that the drives serve. Without hits, both shares are 0.
+        gain_over_memory_tier: The share of the tier's misses that the drives hold.
+        drive_tokens_per_s: The mean rate of the hits that the drives serve.
+        needed_drive_bytes: The drives' capacity for `SUFFICIENT_SHARE` of the possible hits, or 0 if the tier
+            alone gets that share.
+        needed_read_bytes_per_s: The mean rate of reads from drives of that capacity.
+    """
+
+    memory_tier_bytes: int
+    hit_ratio: float
+    memory_share: float
+    drive_share: float
+    gain_over_memory_tier: float
+    drive_tokens_per_s: float
+    needed_drive_bytes: int
+    needed_read_bytes_per_s: float
+
+
+@dataclass(frozen=True)
 class Report:
     """The result of `akv size`.
 
@@ -69,10 +100,11 @@ class Report:
         checkpoint_bytes: The size of the windows or states from which a prompt resumes.
         sufficient_bytes: The smallest capacity on the curve with `SUFFICIENT_SHARE` of the possible hits.
         endurance_bytes: The capacity at which the writes stay within the drives' rating.
-        on_drives: The prediction for the drives of `hardware`.
-        gain_over_host_memory: The share of host memory's misses that the drives hold.
+        on_drives: The prediction for the drives of `hardware`, without the memory tier.
+        host_memory_hit_ratio: The hit ratio of a cache that takes all of the host's memory, without drives.
+        gain_over_host_memory: The share of that cache's misses that the drives hold.
         restore_tokens_per_s: The rate that the read throughput of all drives allows.
-        hit_tokens_per_s: The mean rate at which the workload hits on the drives.
+        hit_tokens_per_s: The mean rate at which the workload hits on the drives, without the memory tier.
     """
 
     bytes_per_token: float
@@ -90,6 +122,7 @@ class Report:
     gain_over_host_memory: float
     restore_tokens_per_s: float
     hit_tokens_per_s: float
+    tiered: Tiered
     warnings: list[str]
 
 
@@ -114,6 +147,7 @@ class _ScaledWorkload:
         self.scale = self.request_rate * workload.seconds / len(requests)
         self.tokens = sum(request.tokens for request in requests)
         self.mean_prompt_tokens = self.tokens / len(requests)
+        self.unlimited_hit_ratio = self.unlimited.hit_tokens / self.tokens
         overhead = VALUE_OVERHEAD_BYTES / max(1, layout.full_chunks)
         self._stored_chunk_bytes = (layout.chunk_bytes + overhead) * self.scale
         # Long conversations contain most of the tokens, so the mean is weighted by length.
@@ -124,19 +158,20 @@ class _ScaledWorkload:
     def loaded_bytes_per_token(self) -> float:
         return self.unlimited.read_chunks * self._layout.chunk_bytes / self.unlimited.hit_tokens
 
-    def simulate(self, hardware: Hardware, progress: _Progress) -> tuple[list[Point], Point, float]:
-        """Return the curve in ascending order, the prediction for the drives, and host memory's hit ratio."""
+    def simulate(self, hardware: Hardware, progress: _Progress) -> tuple[list[Point], Point, float, float]:
+        """Return the ascending curve, the drives' point, and the hit ratios of all memory and of the tier."""
         holds_everything = self.unlimited.written_chunks * self._stored_chunk_bytes / _LIVE_SHARE
         capacities = _capacities(2 * self._conversation_bytes * self.scale, holds_everything)
         capacities.append(hardware.drives * hardware.drive_bytes)
         chunks = [int(capacity * _LIVE_SHARE / self._stored_chunk_bytes) for capacity in capacities]
-        memory_chunks = int(hardware.host_memory_bytes / self._layout.chunk_bytes / self.scale)
+        for memory_bytes in (hardware.host_memory_bytes, hardware.memory_tier_bytes):
+            chunks.append(int(memory_bytes / self._layout.chunk_bytes / self.scale))
         requests = progress(self._workload.requests)
-        *totals, in_memory = compute_curve(
-            requests, self._workload.block_tokens, self._layout, [*chunks, memory_chunks]
+        *totals, in_memory, in_tier = compute_curve(
+            requests, self._workload.block_tokens, self._layout, chunks
         )
         *curve, on_drives = map(self._point, capacities, totals)
-        return curve, on_drives, in_memory.hit_tokens / self.tokens
+        return curve, on_drives, in_memory.hit_tokens / self.tokens, in_tier.hit_tokens / self.tokens
 
     def _point(self, capacity: int, totals: Totals) -> Point:
         write_rate = totals.written_chunks * self._stored_chunk_bytes / self._workload.seconds
@@ -163,8 +198,8 @@ def build_report(
         ValueError: The workload has no duration or no reuse.
     """
     load = _ScaledWorkload(workload, footprint.layout, request_rate)
-    curve, on_drives, in_memory = load.simulate(hardware, progress)
-    best = load.unlimited.hit_tokens / load.tokens
+    curve, on_drives, in_memory, in_tier = load.simulate(hardware, progress)
+    best = load.unlimited_hit_ratio
     sufficient = next(point for point in curve if point.hit_ratio >= SUFFICIENT_SHARE * best)
     return Report(
         bytes_per_token=footprint.layout.bytes_per_token,
@@ -183,7 +218,32 @@ def build_report(
         gain_over_host_memory=max(on_drives.hit_ratio - in_memory, 0) / (1 - in_memory),
         restore_tokens_per_s=hardware.drives * hardware.drive_bytes_per_s / load.loaded_bytes_per_token,
         hit_tokens_per_s=on_drives.hit_ratio * load.mean_prompt_tokens * load.request_rate,
+        tiered=_tiered(load, hardware.memory_tier_bytes, in_tier, on_drives, sufficient),
         warnings=[*footprint.warnings, *_warnings(footprint.context, workload)],
+    )
+
+
+def _tiered(
+    load: _ScaledWorkload, tier_bytes: int, in_tier: float, on_drives: Point, sufficient: Point
+) -> Tiered:
+    """Divide the hits between the drives and a memory tier whose hit ratio is `in_tier`.
+
+    The tier is inclusive: it holds the most recent blocks, which larger drives hold too. The capacities
+    therefore do not add up, and the drives serve only the hits that the tier misses.
+    """
+    hit_ratio = max(in_tier, on_drives.hit_ratio)
+    from_drives = hit_ratio - in_tier
+    needs_drives = in_tier < SUFFICIENT_SHARE * load.unlimited_hit_ratio
+    needed_share = 1 - in_tier / sufficient.hit_ratio if needs_drives else 0.0
+    return Tiered(
+        memory_tier_bytes=tier_bytes,
+        hit_ratio=hit_ratio,
+        memory_share=in_tier / hit_ratio if hit_ratio else 0.0,
+        drive_share=from_drives / hit_ratio if hit_ratio else 0.0,
+        gain_over_memory_tier=from_drives / (1 - in_tier),
+        drive_tokens_per_s=from_drives * load.mean_prompt_tokens * load.request_rate,
+        needed_drive_bytes=sufficient.capacity_bytes if needs_drives else 0,
+        needed_read_bytes_per_s=needed_share * sufficient.read_bytes_per_s,
     )
 
 

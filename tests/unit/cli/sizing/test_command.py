@@ -58,7 +58,8 @@ def test_figures_follow_from_the_workload(size: Size) -> None:
     ("options", "in_memory", "on_drives", "text"),
     [
         (("--host-memory", "4Gi"), 0, 0.5, "50% less prefill"),
-        (("--host-memory", "15.7GiB"), 0.5, 0.5, "no gain"),
+        (("--host-memory", "15.7GiB"), 0.5, 0.5, "50% less prefill than with the tier alone"),
+        (("--host-memory", "21G"), 0.5, 0.5, "no gain"),
         (("--host-memory", "16G", "--request-rate", 16), 0, 0.5, "50% less prefill"),
         (("--drives", 2, "--drive-size", "1.5G"), 0.5, 0, "no gain"),
     ],
@@ -71,6 +72,58 @@ def test_drives_are_compared_with_host_memory(
     assert report["host_memory_hit_ratio"] == in_memory
     assert report["on_drives"]["hit_ratio"] == on_drives
     assert text in size(*options)
+
+
+@pytest.mark.parametrize(
+    ("memory", "drive", "hit_ratio", "shares", "needed_gib"),
+    [
+        pytest.param("0", "1T", 0.5, (0, 1), 24, id="no tier"),
+        pytest.param("16G", "1T", 0.5, (0, 1), 24, id="the tier gets only a part of the memory"),
+        pytest.param("21G", "1T", 0.5, (1, 0), 0, id="memory serves what both hold"),
+        pytest.param("21G", "1G", 0.5, (1, 0), 0, id="memory keeps what the drive evicted"),
+        pytest.param("16G", "12G", 0, (0, 0), 24, id="capacities do not add up"),
+    ],
+)
+def test_memory_tier_is_in_front_of_the_drives(
+    size: Size, memory: str, drive: str, hit_ratio: float, shares: tuple[int, int], needed_gib: int
+) -> None:
+    """The open conversations take 15.6 GiB."""
+    options = ("--host-memory", memory, "--drives", 1, "--drive-size", drive)
+    tiered = json.loads(size("--json", *options))["tiered"]
+    assert tiered["hit_ratio"] == hit_ratio
+    assert (tiered["memory_share"], tiered["drive_share"]) == shares
+    assert tiered["needed_drive_bytes"] == needed_gib << 30
+    assert tiered["needed_read_bytes_per_s"] == pytest.approx(80 * BLOCK_BYTES if needed_gib else 0)
+
+
+def test_drives_serve_only_what_the_memory_tier_misses(size: Size, model: Path) -> None:
+    """Each prompt has three hits in a row, and a fourth after the seven others have displaced it."""
+    prompts = [[[start, start + 100]] for start in range(0, 800, 100)]
+    order = sorted(4 * prompts) + prompts
+    write_conversations(model / "trace", [(float(time), prompt) for time, prompt in enumerate(order)])
+    report = json.loads(size("--json", "--host-memory", "4G"))
+    tiered = report["tiered"]
+    assert (tiered["memory_share"], tiered["drive_share"]) == pytest.approx((0.75, 0.25))
+    assert tiered["gain_over_memory_tier"] == pytest.approx(0.5)
+    assert tiered["drive_tokens_per_s"] == pytest.approx(report["hit_tokens_per_s"] / 4)
+    assert tiered["needed_read_bytes_per_s"] == pytest.approx(report["on_drives"]["read_bytes_per_s"] / 4)
+
+    text = size("--host-memory", "4G")
+    assert "serves 75.0% of the hits" in text
+    assert "serve 25.0% of the hits" in text
+    assert f"drives of 24 GiB that read {tiered['needed_read_bytes_per_s'] / 1e9:.2f} GB/s" in text
+
+
+def test_wear_is_an_upper_bound_if_the_tier_is_larger_than_the_drives(size: Size) -> None:
+    assert "at most" in size("--drives", 1, "--drive-size", "1G")
+    assert "at most" not in size()
+
+
+def test_text_states_the_assumed_memory(size: Size) -> None:
+    text = size()
+    assert "a tier of 768 GiB (75% of 1 TiB available)" in text
+    assert "only the memory tier" in text
+    assert "no memory tier" in size("--host-memory", 0)
 
 
 @pytest.mark.parametrize("name", ["Llama-3.3-70B", "Qwen3-Next-80B"])
@@ -130,7 +183,8 @@ def test_default_output_fits_one_screen(
 def test_json_keys_are_documented(size: Size) -> None:
     report = json.loads(size("--json"))
     section = (REPO_ROOT / "docs/deploy/size.md").read_text().partition("## JSON")[2].partition("\n## ")[0]
-    assert set(re.findall(r"`(\w+)`", section)) == {*report, *report["hardware"], *report["curve"][0]}
+    keys = {*report, *report["hardware"], *report["curve"][0], *report["tiered"]}
+    assert set(re.findall(r"`(\w+)`", section)) == keys
 
 
 def test_warns_of_too_few_conversations_and_too_long_prompts(size: Size, model: Path) -> None:
@@ -166,6 +220,8 @@ def test_useless_input_is_explained(model: Path, capsys: pytest.CaptureFixture[s
     assert "no cache would help" in error(model, "--trace", trace)
     assert "positive number" in error(model, "--request-rate", "nan")
     assert "expected a size" in error(model, "--drive-size", 3.84)
+    assert "expected a size" in error(model, "--host-memory", "-1G")
+    assert "expected a size" in error(model, "--host-memory", "75%")
 
 
 class Hub(BaseHTTPRequestHandler):
