@@ -14,6 +14,7 @@ from controlplane.base.config.reload import ConfigSource
 from controlplane.base.probes import ProbeAddressError
 from dataplane._native import BACKENDS, ListenError
 from dataplane.host import HostSetupError, linked_socket
+from dataplane.memory_tier import MemoryTierSize
 from dataplane.process import make_dataplane, serve
 from dataplane.resources import check_resources
 
@@ -47,12 +48,13 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 
 def _run(source: ConfigSource) -> None:
+    tier = MemoryTierSize(source.config.memory_tier_size)
     try:
-        dataplane = make_dataplane(source.config)
+        dataplane = make_dataplane(source.config, tier)
     except RuntimeError as error:
         exit_with(f"{PROGRAM}: {error}", 1)
     try:
         with linked_socket(Path(source.config.client_socket)):
-            uvloop.run(serve(source, dataplane))
+            uvloop.run(serve(source, dataplane, tier))
     finally:
         Path(source.config.dataplane_socket).unlink(missing_ok=True)

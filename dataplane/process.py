@@ -25,6 +25,7 @@ from controlplane.base.output import drain_stderr
 from controlplane.base.probes import serve_probes
 from controlplane.base.tasks import until_first
 from controlplane.base.throughput import link_rates, usable_cores
+from controlplane.base.units import format_bytes
 from dataplane._native import Dataplane, NamespacePolicy, capture_events, read_dhchap_secret, take_events
 from dataplane.generations import GenerationStore
 from dataplane.host import (
@@ -35,6 +36,7 @@ from dataplane.host import (
     raise_descriptor_limit,
     umask,
 )
+from dataplane.memory_tier import MemoryTierSize
 from dataplane.resources import PathChecker, memory_budgets
 from dataplane.servicer import DataplaneServicer
 from dataplane.start_clean import erase_cards
@@ -49,7 +51,7 @@ _HOST_NQN = "nqn.2014-08.org.nvmexpress:uuid:"
 log = get_logger("dataplane")
 
 
-def make_dataplane(config: GatewayConfig) -> Dataplane:
+def make_dataplane(config: GatewayConfig, tier: MemoryTierSize) -> Dataplane:
     """Create the dataplane and bind the client sockets.
 
     Raises:
@@ -71,6 +73,9 @@ def make_dataplane(config: GatewayConfig) -> Dataplane:
         "page_table_memory_size": memory.page_tables,
         "socket_memory_size": memory.sockets,
         "heap_memory_size": memory.heap,
+        "memory_tier": tier.off_reason is None,
+        # The cards of peers are shared, whatever the setting says.
+        "shared_storage": config.shared_storage or config.dynamic_devices,
         "client_socket_mode": int(config.client_socket_mode, 8),
         "client_socket_gid": config.client_socket_gid(),
         "worker_cores": config.cores()[:-1],
@@ -101,7 +106,7 @@ def _dhchap_secret(config: GatewayConfig, key: str) -> str:
         raise HostSetupError(f"{key}: {error}") from error
 
 
-async def serve(source: ConfigSource, dataplane: Dataplane) -> None:
+async def serve(source: ConfigSource, dataplane: Dataplane, tier: MemoryTierSize) -> None:
     """Serve until SIGTERM or SIGINT, then let the requests in flight complete and stop the dataplane.
 
     Raises:
@@ -137,7 +142,7 @@ async def serve(source: ConfigSource, dataplane: Dataplane) -> None:
         async with (
             serve_probes(config.dataplane_probes, partial(_stalled_worker, dataplane), stop),
             _draining(dataplane, config.drain_timeout_ms),
-            _control_socket(source, dataplane, generations, PathChecker(config, cores[:-1]), capacity),
+            _control_socket(source, dataplane, generations, PathChecker(config, cores[:-1]), capacity, tier),
         ):
             log_start()
             log.info(
@@ -148,6 +153,7 @@ async def serve(source: ConfigSource, dataplane: Dataplane) -> None:
                 backend=config.storage_backend,
                 workers=config.workers(),
                 pinned_cores=cores,
+                memory_tier=f"off: {tier.off_reason}" if tier.off_reason else format_bytes(tier.bytes),
             )
             work = [generations.run(), source.watch(partial(_reload_secrets, dataplane))]
             if config.start_clean:
@@ -238,6 +244,7 @@ async def _control_socket(
     generations: GenerationStore,
     paths: PathChecker,
     capacity: cache_pb2.GatewayCapacity,
+    tier: MemoryTierSize,
 ) -> AsyncIterator[None]:
     """Serve DataplaneService on a Unix socket that only its owner can use."""
     server = grpc.aio.server(
@@ -260,6 +267,7 @@ async def _control_socket(
         lambda: source.reload_failed,
         before_plan,
         capacity,
+        tier.off_reason,
     )
     dataplane_pb2_grpc.add_DataplaneServiceServicer_to_server(servicer, server)
     path = config.dataplane_socket

@@ -56,6 +56,7 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
         reload_failed: Returns True if the last reload of the configuration failed.
         check_paths: Called with each valid plan before the plan is applied.
         capacity: The gateway's workers, cores and link speed, for the status.
+        memory_tier_off_reason: The reason why the memory tier is off, for the status.
     """
 
     def __init__(
@@ -67,6 +68,7 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
         reload_failed: Callable[[], bool],
         check_paths: Callable[[plan_pb2.Plan], None],
         capacity: cache_pb2.GatewayCapacity,
+        memory_tier_off_reason: str | None = None,
     ) -> None:
         self._dataplane = dataplane
         self._generations = generations
@@ -74,6 +76,7 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
         self._reload_failed = reload_failed
         self._check_paths = check_paths
         self._capacity = capacity
+        self._memory_tier_off_reason = memory_tier_off_reason
         self._version = package_version()
         self._started = time.time()
         self._plan: plan_pb2.Plan | None = None
@@ -139,6 +142,11 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
             reload_failed=self._reload_failed(),
             backend=self._backend,
             capacity=self._capacity,
+            memory_tier=cache_pb2.MemoryTier(
+                size_bytes=counters.get("memory_tier_limit_bytes"),
+                used_bytes=counters.get("memory_tier_bytes"),
+                off_reason=self._memory_tier_off_reason,
+            ),
             namespace_states=[
                 dataplane_pb2.NamespaceState(
                     name=state.name, generation=state.generation, sessions=state.sessions

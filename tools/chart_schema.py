@@ -12,7 +12,12 @@ from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
 from pydantic_core import core_schema
 
 from akv.cli.commands.serve import serve
-from controlplane.base.config.gateway import MAX_WORKERS, GatewayConfig
+from controlplane.base.config.gateway import (
+    MAX_MEMORY_TIER_SIZE,
+    MAX_WORKERS,
+    MIN_MEMORY_TIER_SIZE,
+    GatewayConfig,
+)
 from controlplane.base.config.settings import Settings
 from controlplane.base.namespaces import MAX_NAME_BYTES
 from controlplane.cluster.settings import ClusterSettings
@@ -40,6 +45,12 @@ _VALIDATORS: dict[str, JsonSchemaValue] = {
     "_group": {"minimum": 0, "minLength": 1},
     "_hosts": {"pattern": rf"^(\s*{_HOST}(:{_PORT})?\s*(,|$))+$"},
     "_listen": {"pattern": rf"^\s*{_IP}:{_PORT}\s*$"},
+    "_memory_tier_size": {
+        "anyOf": [
+            {"type": "integer", "minimum": MIN_MEMORY_TIER_SIZE, "maximum": MAX_MEMORY_TIER_SIZE},
+            {"enum": ["auto", "off", False, 0]},
+        ]
+    },
     "_octal_mode": {"pattern": "^0o?[0-7]{3}$"},
     "_require_nqn": {"pattern": r"^nqn\.[!-~]{1,219}$"},
     "_require_serial": {"pattern": "^[!-~]{1,20}$"},

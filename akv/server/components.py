@@ -264,7 +264,7 @@ class Server:
                 "the cards use all of the memory limit; restart with enough memory for a gateway"
             )
         self.gateway = Gateway(
-            self.paths.runtime / "serve-gateway.yaml",
+            self.paths.gateway_config,
             self._gateway_settings(chosen),
             control_port=self._control_port,
             dataplane_port=self._dataplane_port,

@@ -91,6 +91,7 @@ class Standalone(Mode):
         return {
             "storage_devices": devices,
             "dynamic_devices": not devices,  # Only such a list may be empty.
+            "shared_storage": self.peers is not None,
             "dhchap_secret_file": str(self.secret_file),
             "thread_pool_size": budget.workers,
         }

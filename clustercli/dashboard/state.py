@@ -23,6 +23,7 @@ from clustercli.output import escape_document, to_document
 from clustercli.render.traffic import (
     detail_tables,
     eviction_text,
+    memory_tier_text,
     period_text,
     rates_text,
     totals_text,
@@ -133,6 +134,8 @@ class DashboardState:
             series["text"] = rates_text(series["current"])
             series["total_text"] = totals_text(series["total"])
         document["details"] = detail_tables(document)
+        for gateway in document["gateways"]:
+            gateway["memory_text"] = memory_tier_text(gateway["memory_tier"])
         return {**document, "period": period_text(document), "warnings": traffic_warnings(document)}
 
     def _fabrics(self) -> Document:

@@ -66,6 +66,15 @@ def _latency_text(numbers: Document) -> str:
     return "no lookups" if median is None else f"{milliseconds_text(median)} / {milliseconds_text(tail)} ms"
 
 
+def memory_tier_text(tier: Document | None) -> str:
+    """Describe the use and size in a `MemoryTier`, without the reason why the tier is off."""
+    if tier is None:
+        return "unknown"
+    if tier["off_reason"]:
+        return "off"
+    return f"{format_bytes(tier['used_bytes'])} of {format_bytes(tier['size_bytes'])}"
+
+
 def eviction_text(usage: Document) -> str:
     """Describe the eviction age in a `CardUsage`: the time for which evicted blocks had been unused."""
     eviction = usage["eviction"]
@@ -254,10 +263,13 @@ def _gateway_table(document: Document) -> RenderableType:
     if any(gateway["certificate"] for gateway in gateways):  # A gateway without a cluster has none.
         identity["certificate"] = "certificate"
     title = f"gateways ({len(gateways)} of {document['gateway_count']})"
-    table = new_table(title, (*identity, "id", "clients", "last report", "release"))
+    table = new_table(title, (*identity, "id", "clients", "memory", "last report", "release"))
     for gateway in gateways:
         age = f"{duration_text(gateway['age_seconds'])} ago"
-        state = ("unknown", f"{age} (late)") if gateway["late"] else (str(gateway["clients"]), age)
+        if gateway["late"]:
+            state = ("unknown", "unknown", f"{age} (late)")
+        else:
+            state = (str(gateway["clients"]), memory_tier_text(gateway["memory_tier"]), age)
         control = version_text(gateway["control_version"])
         dataplane = version_text(gateway["dataplane_version"])
         release = control if control == dataplane else f"control {control}\ndataplane {dataplane}"

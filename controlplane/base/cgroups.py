@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 
 _ROOT = Path("/")
@@ -29,6 +30,39 @@ def memory_limit(root: Path = _ROOT) -> int | None:
         cgroup_limit(root, "memory", name, "memory.limit_in_bytes") for name in ("memory.max", "memory.high")
     ]
     return min((limit for limit in limits if limit is not None and limit < _NO_MEMORY_LIMIT), default=None)
+
+
+def available_memory(root: Path = _ROOT) -> int | None:
+    """Return the least memory in bytes that the cgroup or an ancestor has left, or None without a limit.
+
+    Pages on the file LRU lists count as available, because the kernel reclaims them at the limit. Those lists
+    hold the page cache and pages marked with MADV_FREE, but no shared memory.
+
+    Raises:
+        OSError, ValueError: A cgroup has a limit, but its usage is unreadable.
+    """
+    amounts = [
+        _available_in(directory, ("memory.max", "memory.high"), "memory.current", "")
+        for directory in _directories(root, "")
+    ]
+    amounts += [
+        _available_in(directory, ("memory.limit_in_bytes",), "memory.usage_in_bytes", "total_")
+        for directory in _directories(root, "memory")
+    ]
+    return min((amount for amount in amounts if amount is not None), default=None)
+
+
+def _available_in(directory: Path, limit_files: Sequence[str], usage_file: str, prefix: str) -> int | None:
+    """`prefix` starts the names of those statistics in memory.stat that include the cgroup's descendants."""
+    texts = [_read(directory / name) for name in limit_files]
+    limit = min((int(text) for text in texts if text.isdecimal()), default=_NO_MEMORY_LIMIT)
+    if limit >= _NO_MEMORY_LIMIT:
+        return None
+    usage = int((directory / usage_file).read_text(encoding="ascii"))
+    statistics = dict(line.split() for line in _read(directory / "memory.stat").splitlines())
+    reclaimable = sum(int(statistics.get(prefix + name, 0)) for name in ("inactive_file", "active_file"))
+    # The kernel updates the statistics later than the usage, so they may exceed it.
+    return max(limit - max(usage - reclaimable, 0), 0)
 
 
 def cpu_limit(root: Path = _ROOT) -> float | None:

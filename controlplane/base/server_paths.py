@@ -48,6 +48,11 @@ class ServerPaths:
         return self.runtime / _ENGINES_SOCKET
 
     @property
+    def gateway_config(self) -> Path:
+        """The settings that `akv serve` writes for its gateway."""
+        return self.runtime / "serve-gateway.yaml"
+
+    @property
     def api_socket(self) -> Path:
         return self.runtime / "server.sock"
 

@@ -22,6 +22,8 @@ Sample = tuple[dict[str, str], float]
 # here nor in `_BY_REASON` keeps its name.
 _RENAMED = {
     "bytes_read": "read_bytes",
+    "memory_bytes_read": "memory_read_bytes",
+    "memory_bytes_reclaimed": "memory_reclaimed_bytes",
     "bytes_written": "written_bytes",
     "bytes_copied": "copied_bytes",
     "busy": "busy_refusals",
@@ -81,6 +83,12 @@ STATS_HELP = {
     "invalid_values_removed": "Invalid or incomplete values that the gateway deleted from their card.",
     "late_releases": "Requests whose buffers were released only after the reply.",
     "lookup_timeouts": "Times that a lookup skipped a slow card.",
+    "memory_bytes_read": "Bytes returned to clients from the memory tier.",
+    "memory_bytes_reclaimed": "Bytes of blocks that the kernel took from the memory tier.",
+    "memory_fills_skipped": "Blocks that did not enter the memory tier because no page was ready.",
+    "memory_hits": "Blocks returned to clients from the memory tier.",
+    "memory_tier_bytes": "Memory that the blocks in the memory tier occupy.",
+    "memory_tier_limit_bytes": "Current size of the memory tier, or 0 if the tier is off.",
     "namespace_clears": "Requests of clients to clear their namespace.",
     "prefix_blocks_copied": "Blocks copied from one card to another, such as from a peer to an own card.",
     "prefix_blocks_refreshed": "Blocks read in the background so that a card keeps a prefix that is in use.",

@@ -107,6 +107,8 @@ class GatewayReporter:
         self._builder = ReportBuilder()
         self._report = cache_pb2.ReportGatewayRequest()
         self._reading: Reading | None = None
+        # The tier is not part of `_report`, because its figures change constantly.
+        self._memory_tier: cache_pb2.MemoryTier | None = None
         self._sampler = TrafficSampler()
         self._idle = IdleDetector()
         self._saturation = SaturationDetector()
@@ -128,6 +130,7 @@ class GatewayReporter:
         previous = self._report
         self._report = self._builder.build(status, plan)
         self._reading = Reading(status, time.monotonic())
+        self._memory_tier = status.memory_tier if status.HasField("memory_tier") else None
         self._report.idle = self._idle.is_idle(self._reading)
         self._report.capacity.saturated = self._saturation.was_saturated(self._reading)
         if self._report != previous or self._idle.has_first_traffic:
@@ -168,6 +171,7 @@ class GatewayReporter:
             clients=sum(reading.clients.values()),
             status_age_seconds=now - reading.time,
             traffic=self._sampler.sample(reading, now),
+            memory_tier=self._memory_tier,
         )
         report.MergeFrom(self._report)
         return report

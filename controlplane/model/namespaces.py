@@ -55,6 +55,15 @@ class GatewayCapacity:
 
 
 @dataclass(frozen=True, slots=True)
+class MemoryTier:
+    """The size and use of a gateway's memory tier. Mirrors the protobuf message `MemoryTier`."""
+
+    size_bytes: int
+    used_bytes: int
+    off_reason: Annotated[str, Field(pattern="^[ -~]{0,256}$")]
+
+
+@dataclass(frozen=True, slots=True)
 class GatewayReport:
     """A gateway's validated report, kept in the leader's memory. See `ReportGatewayRequest`."""
 
@@ -73,6 +82,7 @@ class GatewayReport:
     announcements: Annotated[tuple[Announcement, ...], Field(max_length=MAX_PER_GATEWAY)]
     versions: GatewayVersions
     capacity: GatewayCapacity
+    memory_tier: MemoryTier | None
     unencrypted_paths: Annotated[tuple[_PathAddress, ...], Field(max_length=MAX_UNENCRYPTED_PATHS)]
 
     @property

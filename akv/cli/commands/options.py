@@ -12,6 +12,7 @@ from typing import Annotated, Any
 
 import typer
 
+from controlplane.base.config.gateway import MAX_MEMORY_TIER_SIZE, MIN_MEMORY_TIER_SIZE
 from controlplane.base.units import format_bytes, parse_bytes
 
 MAX_SIZE = 1 << 60
@@ -35,16 +36,40 @@ def size_option(low: int, high: int, description: str) -> Any:
     """Return an option that takes a size from `low` to `high` bytes. `description` must state the default."""
 
     def parse(value: str | int) -> int:
-        size = parse_bytes(str(value))
-        if size is None:
-            raise typer.BadParameter(f"expected a size such as 512M, 500Gi or 1.5TiB, got {value!r}")
-        if size < low:
-            raise typer.BadParameter(f"expected at least {format_bytes(low)}, got {format_bytes(size)}")
-        if size > high:
-            raise typer.BadParameter(f"expected at most {format_bytes(high)}, got {value!r}")
-        return size
+        return _parse_size(value, low, high)
 
     return typer.Option(parser=parse, metavar="SIZE", help=description, show_default=False)
+
+
+def _parse_size(value: str | int, low: int, high: int) -> int:
+    size = parse_bytes(str(value))
+    if size is None:
+        raise typer.BadParameter(f"expected a size such as 512M, 500Gi or 1.5TiB, got {value!r}")
+    if size < low:
+        raise typer.BadParameter(f"expected at least {format_bytes(low)}, got {format_bytes(size)}")
+    if size > high:
+        raise typer.BadParameter(f"expected at most {format_bytes(high)}, got {value!r}")
+    return size
+
+
+def memory_tier_option(envvar: str | None = None) -> Any:
+    """Return the option for the setting `memory_tier_size`. Its value is `auto`, `off` or a byte count."""
+
+    def parse(text: str) -> str:
+        if text in ("auto", "off"):
+            return text
+        size = parse_bytes(text)
+        if size is None:
+            raise typer.BadParameter(f"expected auto, off or a size such as 64G, got {text!r}")
+        return "off" if size == 0 else str(_parse_size(text, MIN_MEMORY_TIER_SIZE, MAX_MEMORY_TIER_SIZE))
+
+    return typer.Option(
+        parser=parse,
+        envvar=envvar,
+        metavar="auto|off|SIZE",
+        help="Host memory for recent blocks, such as 64G. Default: auto, which is three quarters of the idle "
+        "memory. The kernel takes it back when other programs need it.",
+    )
 
 
 def file_option(description: str) -> Any:

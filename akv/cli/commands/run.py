@@ -20,6 +20,7 @@ from akv.cli.commands.options import (
     discard_blocks_option,
     gateway_directory_option,
     gateway_socket_option,
+    memory_tier_option,
     parse_path,
     size_option,
 )
@@ -61,6 +62,7 @@ def run(  # noqa: PLR0913
         ),
     ] = None,
     discard_blocks: Annotated[str | None, discard_blocks_option()] = None,
+    memory_tier: Annotated[str | None, memory_tier_option()] = None,
     option_words: Annotated[
         list[str] | None,
         typer.Option(
@@ -93,10 +95,11 @@ def run(  # noqa: PLR0913
     options = parse_option_words(option_words or [])
     if "socket" in options:
         raise AttachError("name the gateway's socket with --socket, not with --option")
-    space = CacheSpace([drive.absolute() for drive in drives or []], capacity, discard_blocks)
-    if space.is_given and (print_docker or "port" in options):
+    space = CacheSpace([drive.absolute() for drive in drives or []], capacity, discard_blocks, memory_tier)
+    if (space.is_given or memory_tier) and (print_docker or "port" in options):
         other = "--print-docker" if print_docker else "the option port"
-        raise AttachError(f"{other} needs a running `akv serve`, so give the drives and --capacity to that")
+        misplaced = "the drives and --capacity" if space.is_given else "--memory-tier"
+        raise AttachError(f"{other} needs a running `akv serve`, so give {misplaced} to that")
     if print_docker and is_script(command):
         raise AttachError("--print-docker needs an engine's command, such as `vllm serve MODEL`")
     prepare_command(command, options)  # Reject an invalid command first, before any file is created.

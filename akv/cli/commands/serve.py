@@ -20,6 +20,7 @@ from akv.cli.commands.options import (
     MAX_SIZE,
     discard_blocks_option,
     file_option,
+    memory_tier_option,
     parse_decimal,
     parse_path,
     size_option,
@@ -124,6 +125,7 @@ def serve(  # noqa: PLR0913
         ),
     ] = None,
     discard_blocks: Annotated[str | None, discard_blocks_option()] = None,
+    memory_tier: Annotated[str | None, memory_tier_option("AKV_CONFIG_MEMORY_TIER_SIZE")] = None,
     trust_volume: Annotated[
         bool,
         typer.Option(
@@ -296,6 +298,7 @@ def serve(  # noqa: PLR0913
     given = {
         "metrics": metrics,
         "thread_pool_size": workers,
+        "memory_tier_size": memory_tier,
         "namespace_secrets": str(namespace_secrets.absolute()) if namespace_secrets else None,
         "allow_plain_tcp": allow_plain_tcp or None,
     }

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from akv.cli.launch.memory_tier import describe_memory_tier
 from akv.server.components import Server
 from akv.server.drive_plan import CardSpec
 from akv.server.errors import ServerError
@@ -57,6 +58,8 @@ def announce(server: Server, snapshot: Snapshot) -> None:
         print(line)
         for drive in state.drives:
             print(f"  Drive: {drive.name}  {drive.text}")
+    if snapshot.gateway and snapshot.gateway.memory_tier:
+        print(f"Memory:  {describe_memory_tier(snapshot.gateway.memory_tier)}")
     _print_network(server, snapshot)
     _print_notes(server)
     if server.endpoint.address:

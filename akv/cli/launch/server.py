@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from akv.cli.launch.gateway_socket import GatewayChoice, paths_of, warn_if_unreachable
+from akv.cli.launch.memory_tier import configured_memory_tier, describe_memory_tier, fetch_memory_tier
 from akv.server.automatic.client import ensure_server, join_server
 from akv.server.drive_plan import CARD_FILE, CardSpec
 from akv.server.errors import ServerError
@@ -22,14 +23,23 @@ from controlplane.base.units import format_bytes
 
 @dataclass(frozen=True, slots=True)
 class CacheSpace:
-    """The values of `--drive`, as absolute paths, of `--capacity`, in bytes, and of `--discard-blocks`."""
+    """The options of `akv run` for the server that it starts.
+
+    Attributes:
+        drives: The values of `--drive`, as absolute paths.
+        capacity: The value of `--capacity`, in bytes.
+        tokens: The value of `--discard-blocks`.
+        memory_tier: The value of `--memory-tier`.
+    """
 
     drives: Sequence[Path]
     capacity: int | None
     tokens: str | None = None
+    memory_tier: str | None = None
 
     @property
     def is_given(self) -> bool:
+        """True if the user chose the drives or their capacity."""
         return bool(self.drives or self.capacity)
 
 
@@ -45,6 +55,8 @@ def provide_gateway(choice: GatewayChoice, space: CacheSpace) -> None:
         join_server(paths)
     elif _ensure_server(paths, space):
         _print_location(paths)
+        if tier := fetch_memory_tier(paths):
+            print(f"akv: memory: {describe_memory_tier(tier)}", file=sys.stderr)
         return
     if space.is_given:
         try:
@@ -54,6 +66,11 @@ def provide_gateway(choice: GatewayChoice, space: CacheSpace) -> None:
             if not is_unattended():
                 raise
             print(f"akv: warning: {error}", file=sys.stderr)
+    if space.memory_tier and space.memory_tier != configured_memory_tier(paths):
+        print(
+            "akv: warning: the running server keeps its memory tier, so --memory-tier has no effect",
+            file=sys.stderr,
+        )
     warn_if_unreachable(gateway)
 
 
@@ -61,6 +78,8 @@ def _ensure_server(paths: ServerPaths, space: CacheSpace) -> bool:
     options = [] if paths == default_paths() else [f"--dir={paths.state}"]
     if space.capacity:
         options.append(f"--capacity={space.capacity}")
+    if space.memory_tier:
+        options.append(f"--memory-tier={space.memory_tier}")
     if space.tokens:
         options.append(f"--discard-blocks={space.tokens}")
     if is_unattended():

@@ -65,6 +65,7 @@ def fetch_status(session: Session) -> Document:
         "alarms": alarms,
         "checks": checks,
         "errors": sorted(set(errors)),
+        "memory_tier": _memory_tier(traffic.get("gateways", [])),
         "cards": cards,
         "peers": peers,
         "traffic": _traffic(traffic) if traffic else None,
@@ -87,6 +88,21 @@ def _card(card: Document, usage: Document | None) -> Document:
         "serving": any(place["health_xdp"] != Health.SICK for place in places),
         "drives": {path: state for place in places for path, state in place["drives"].items()},
         **{key: known.get(key) for key in ("capacity_bytes", "used_bytes", "eviction")},
+    }
+
+
+def _memory_tier(gateways: list[Document]) -> Document | None:
+    """Sum the tiers of the gateways whose reports are current. Return None if there is no such report."""
+    tiers = [gateway["memory_tier"] for gateway in gateways if gateway["memory_tier"] and not gateway["late"]]
+    if not tiers:
+        return None
+    reasons = [tier["off_reason"] for tier in tiers if tier["off_reason"]]
+    return {
+        "size_bytes": sum(tier["size_bytes"] for tier in tiers),
+        "used_bytes": sum(tier["used_bytes"] for tier in tiers),
+        "gateways": len(tiers),
+        "gateways_off": len(reasons),
+        "off_reasons": sorted(set(reasons)),
     }
 
 

@@ -45,6 +45,7 @@ def _summary(status: Document, cards: list[Document]) -> Iterator[str]:
     yield _row("Health:", status["health"] + (f" ({status['host']})" if status["host"] else ""))
     serving = [card for card in cards if card["serving"]]
     yield _row("Space:", _fill(serving) if serving or not cards else "no card is in service")
+    yield _row("Memory:", _memory_tier(status["memory_tier"]))
     if traffic := status["traffic"]:
         models = ", ".join(traffic["models"])
         yield _row("Engines:", f"{traffic['engines']} ({models})" if traffic["engines"] else "none connected")
@@ -56,6 +57,19 @@ def _fill(cards: list[Document]) -> str:
     capacity = sum(card["capacity_bytes"] for card in cards)
     used = sum(card["used_bytes"] for card in cards)
     return f"{format_bytes(used)} of {format_bytes(capacity)} used ({used / capacity:.0%})"
+
+
+def _memory_tier(tier: Document | None) -> str:
+    if tier is None:
+        return "unknown"
+    use = f"{format_bytes(tier['used_bytes'])} of {format_bytes(tier['size_bytes'])} used"
+    if not tier["gateways_off"]:
+        return use if tier["gateways"] == 1 else f"{use}, on {tier['gateways']} gateways"
+    # Further reasons are listed with --json.
+    reason = tier["off_reasons"][0]
+    if tier["gateways_off"] == tier["gateways"]:
+        return f"off: {reason}"
+    return f"{use}; off on {tier['gateways_off']} of {tier['gateways']} gateways: {reason}"
 
 
 def _traffic(traffic: Document) -> Iterator[str]:

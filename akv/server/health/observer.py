@@ -77,7 +77,9 @@ async def _observe_gateway(gateway: Gateway | None) -> GatewayState | None:
         for process, has_answered in answers.items()
         if not has_answered
     }
-    return GatewayState(problems, status.cards if status else (), metrics or "")
+    if status is None:
+        return GatewayState(problems, metrics=metrics or "")
+    return GatewayState(problems, status.cards, metrics or "", status.memory_tier)
 
 
 async def _observe_card(card: Card, reading: Reading) -> CardState:

@@ -9,7 +9,7 @@ from typing import Any
 
 from akv.server.card import DriveState
 from akv.server.peers.table import Peer
-from akv.v1 import dataplane_pb2
+from akv.v1 import cache_pb2, dataplane_pb2
 from controlplane.exporters.card import CardCollector
 from controlplane.model.alarms import Alarm
 
@@ -37,11 +37,13 @@ class GatewayState:
         problems: The reason for each process that is not serving, by the process's name.
         cards: The gateway's connections to its cards. Empty if the dataplane does not answer.
         metrics: The gateway's metrics as Prometheus text. Empty if the control process does not answer.
+        memory_tier: None if the dataplane does not answer.
     """
 
     problems: Mapping[str, str] = field(default_factory=dict)
     cards: Sequence[dataplane_pb2.CardStatus] = ()
     metrics: str = ""
+    memory_tier: cache_pb2.MemoryTier | None = None
 
 
 @dataclass(frozen=True, slots=True)

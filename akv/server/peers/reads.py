@@ -65,7 +65,7 @@ class PeerReads:
         return dict(totals)
 
     def summary(self, all_read_bytes: int) -> cache_pb2.PeerReads:
-        """Return the peers' part of the `all_read_bytes` that clients have read from any card."""
+        """Return the peers' part of the `all_read_bytes` that clients have read from cards and memory."""
         sources = sorted([*self._sources, self._other], key=lambda source: -source.read_bytes)
         total = sum(source.read_bytes for source in sources)
         return cache_pb2.PeerReads(

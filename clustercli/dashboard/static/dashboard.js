@@ -150,11 +150,12 @@ function gateways({ gateways, gateway_count }, state) {
     gateway.gateway_id.slice(0, 8),
     [...new Set([gateway.control_version, gateway.dataplane_version].map(versionText))].join(", dataplane "),
     gateway.late ? "unknown" : gateway.clients,
+    gateway.late ? "unknown" : gateway.memory_text,
     [`${duration(gateway.age_seconds)} ago `, gateway.late && badge("late")],
   ]);
   return [
     gateway_count > rows.length && small(`${rows.length} of ${gateway_count} are listed.`),
-    table(["Host", "ID", "Release", "Clients", "Last report"], rows, "No gateway has reported."),
+    table(["Host", "ID", "Release", "Clients", "Memory", "Last report"], rows, "No gateway has reported."),
   ];
 }
 

@@ -30,6 +30,7 @@ from controlplane.base.logging import LogFormat, LogLevel
 from controlplane.base.namespaces import check_namespace_name
 from controlplane.base.nvme import MAX_CARD_LIMIT, Nqn, Serial, is_uuid
 from controlplane.base.throughput import MAX_DEFAULT_WORKERS, workers_for_links, workers_for_memory
+from controlplane.base.units import parse_bytes
 
 __all__ = ["ConfigError", "GatewayConfig", "StorageDevice", "load_gateway_config"]
 
@@ -37,6 +38,8 @@ MAX_CPU = 4095
 MAX_WORKERS = 64  # `kMaxWorkers` of the native code
 # With SPDK, `auto` chooses fewer workers, because each worker polls and pins memory for its queues.
 _MAX_AUTO_SPDK_WORKERS = 4
+MIN_MEMORY_TIER_SIZE = 2**20
+MAX_MEMORY_TIER_SIZE = 2**48
 CERTIFICATE_DIRECTORY = "/etc/akv/gateway"
 _CPU_RANGE = re.compile(r"(\d{1,5})(?:-(\d{1,5}))?", re.ASCII)
 
@@ -78,6 +81,20 @@ def _worker_count(value: object) -> object:
         value = int(value)
     if value != "auto" and not (type(value) is int and 1 <= value <= MAX_WORKERS):
         raise ValueError(f"is not a number of workers; write auto, or 1 to {MAX_WORKERS}")
+    return value
+
+
+def _memory_tier_size(value: object) -> object:
+    if value is False or value == "off":  # YAML reads an unquoted `off` as false.
+        return 0
+    if isinstance(value, str) and value.isascii() and value.isdigit():
+        value = int(value)
+    is_size = type(value) is int and (value == 0 or MIN_MEMORY_TIER_SIZE <= value <= MAX_MEMORY_TIER_SIZE)
+    if value != "auto" and not is_size:
+        example = (parse_bytes(value) if isinstance(value, str) else None) or 64 * 2**30
+        raise ValueError(
+            f"is not a size from 1 MiB to 256 TiB; write auto, off, or bytes without a unit, {example}"
+        )
     return value
 
 
@@ -230,7 +247,12 @@ class GatewayConfig(ClusterClientSettings):
         default=None,
         description="Move the gateway to the cluster with this UUID. Remove the setting afterwards.",
     )
-    shared_storage: bool = Field(default=True, description="True if other gateways use the same cards.")
+    shared_storage: bool = Field(
+        default=True,
+        description="True if other gateways use the same cards. The memory tier then serves only clients "
+        "whose values never change, such as the connectors. `akv serve` sets false if it has no peers and no "
+        "cluster.",
+    )
     start_clean: Annotated[int, Field(ge=0, le=1), BeforeValidator(_flag)] = Field(
         default=0,
         description="1 deletes every key on the cards each time `akv-dataplane` starts. Needs "
@@ -308,7 +330,16 @@ class GatewayConfig(ClusterClientSettings):
         ge=2**20,
         le=2**48,
         description="Memory budget of the dataplane in bytes, which applies if it is below the cgroup's "
-        "memory limit. Set a budget when other processes share the dataplane's cgroup.",
+        "memory limit. Set a budget when other processes share the dataplane's cgroup. The memory "
+        "tier is outside this budget.",
+    )
+    memory_tier_size: Annotated[int | Literal["auto"], BeforeValidator(_memory_tier_size)] = Field(
+        default="auto",
+        description="Bytes of host memory for recent blocks, in front of the cards, or `off` (0). `auto` "
+        "follows three quarters of the memory that the host and the cgroup have available, and is off where "
+        "that could harm an engine. A size is capped by the available memory, if the kernel can take the "
+        "tier's pages back. The tier is outside `memory_limit`, and outside the shares into which "
+        "`akv serve` divides its cgroup's limit.",
     )
     hugepages_size: int = Field(
         default=0,

@@ -8,6 +8,7 @@ from dataclasses import asdict, replace
 from itertools import islice
 from typing import TypeVar
 
+from google.protobuf.message import Message
 from pydantic import TypeAdapter, ValidationError
 
 from akv.v1 import cache_pb2 as pb
@@ -147,6 +148,7 @@ class ReportTable:
                 age_seconds=age,
                 late=age > REPORT_WARMUP_SECONDS,
                 capacity=pb.GatewayCapacity(**asdict(report.capacity)),
+                memory_tier=pb.MemoryTier(**asdict(report.memory_tier)) if report.memory_tier else None,
                 unencrypted_paths=report.unencrypted_paths,
                 control_version=pb.Version(**asdict(report.versions.control)),
                 dataplane_version=pb.Version(**asdict(report.versions.dataplane)),
@@ -226,6 +228,10 @@ def _version(version: pb.Version) -> dict[str, str]:
     return {"release": version.release, "commit": version.commit}
 
 
+def _fields(message: Message) -> dict[str, object]:
+    return {field.name: getattr(message, field.name) for field in message.DESCRIPTOR.fields}
+
+
 def _parse(request: pb.ReportGatewayRequest) -> GatewayReport:
     if not is_uuid(request.gateway_id):
         raise InvalidRequest("gateway_id is not a UUID")
@@ -242,9 +248,8 @@ def _parse(request: pb.ReportGatewayRequest) -> GatewayReport:
         "clients": request.clients,
         "status_age_seconds": request.status_age_seconds,
         "sample_id": request.traffic.id,
-        "capacity": {
-            field.name: getattr(request.capacity, field.name) for field in request.capacity.DESCRIPTOR.fields
-        },
+        "capacity": _fields(request.capacity),
+        "memory_tier": _fields(request.memory_tier) if request.HasField("memory_tier") else None,
         "versions": {
             "control": _version(request.control_version),
             "dataplane": _version(request.dataplane_version),
