@@ -204,10 +204,7 @@ def test_rdma_devices_come_from_a_plugin_or_from_the_host(mode: str, resource: s
     assert security["runAsUser"] == control["securityContext"]["runAsUser"] == 0
     assert security.get("privileged", False) == ("/dev/infiniband" in mounts) == (not resource)
     if resource:
-        assert dataplane["resources"]["limits"] == {
-            resource: 1,
-            "memory": "3328Mi" if mode == "sidecar" else "8192Mi",
-        }
+        assert dataplane["resources"]["limits"] == {resource: 1, "memory": "4194304Mi"}
         assert security["capabilities"] == {"drop": ["ALL"], "add": ["IPC_LOCK"]}
 
 

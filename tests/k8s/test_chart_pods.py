@@ -90,12 +90,41 @@ def test_request_never_exceeds_the_limit(setting: str, resource: str, expected: 
 def test_dataplane_gets_the_memory_that_its_settings_need(setting: str, tmp_path: Path) -> None:
     manifests = render("storage-pods", setting)
     config = gateway_config(manifests)
-    limit = containers(*pods(manifests).values())["akv-dataplane"]["resources"]["limits"]["memory"]
-    assert config.memory_limit == (int(limit.removesuffix("Mi")) - 128) << 20
+    request = containers(*pods(manifests).values())["akv-dataplane"]["resources"]["requests"]["memory"]
+    assert config.memory_limit == (int(request.removesuffix("Mi")) - 128) << 20
     assert not memory_problems(config, tmp_path)
     budgets = memory_budgets(config, tmp_path)
     assert budgets.shared == config.shared_memory_size
     assert budgets.inline >= config.max_value_size
+
+
+@pytest.mark.parametrize(
+    ("setting", "expected"),
+    [
+        ("profile=tcp", ("3328Mi", "4194304Mi")),
+        ("gateway.config.memory_tier_size=off", ("3328Mi", "3328Mi")),
+        ("gateway.config.memory_tier_size=false", ("3328Mi", "3328Mi")),
+        ("gateway.config.memory_tier_size=0", ("3328Mi", "3328Mi")),
+        ("gateway.config.memory_tier_size=1073741824", ("3328Mi", "4352Mi")),
+        ("gateway.dataplane.resources.limits.cpu=1", ("3328Mi", "3328Mi")),
+        (
+            "gateway.dataplane.resources.limits.cpu=1,gateway.config.memory_tier_size=auto",
+            ("3328Mi", "4194304Mi"),
+        ),
+        ("gateway.dataplane.resources.limits.memory=3328Mi", ("3328Mi", "3328Mi")),
+        ("gateway.config.memory_tier_size=1073741824,gateway.mode=daemonset", ("2048Mi", "9216Mi")),
+        ("gateway.mode=daemonset", ("2048Mi", "4194304Mi")),
+    ],
+)
+def test_memory_tier_raises_only_the_gateways_limit(setting: str, expected: tuple[str, str]) -> None:
+    manifests = render("storage-pods", setting)
+    found = containers(*pods(manifests).values())
+    resources = found.get("akv-dataplane", found.get("akv", {}))["resources"]
+    assert (resources["requests"]["memory"], resources["limits"]["memory"]) == expected
+    assert gateway_config(manifests).memory_limit == (
+        (3328 - 128) << 20 if "akv-dataplane" in found else None
+    )
+    assert int(found["cards"]["resources"]["limits"]["memory"].removesuffix("Mi")) < 64 << 10
 
 
 @pytest.mark.parametrize(("drives", "gibibytes"), [(1, 1), (1, 14_400), (8, 7_000)])

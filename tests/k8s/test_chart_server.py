@@ -133,7 +133,7 @@ def test_memory_limit_lets_small_blocks_fill_the_drives(
 ) -> None:
     names = ",".join(f"/dev/nvme{number}n1" for number in range(drives))
     settings = f"server.drives={{{names}}},server.capacityGiB={gibibytes},server.share={share}"
-    [container] = server_pod(settings)["containers"]
+    [container] = server_pod(settings, "gateway.config.memory_tier_size=off")["containers"]
     limit = int(container["resources"]["limits"]["memory"].removesuffix("Mi")) << 20
     budget = plan_budget(
         Machine(224, limit, memory_is_limited=True), card_needs=[1 << 30], planned_cards=cards

@@ -123,6 +123,7 @@ def test_unusual_settings_reach_the_gateway_unchanged(tmp_path: Path) -> None:
         ("gateway.config.allow_plain_tcp=true", "allowPlainTcp"),
         ("discardBlocks={all}", "discardBlocks"),
         ("gateway.config.hugepages_size=2097152", "hugepages-2Mi"),
+        ("gateway.config.memory_tier_size=64Gi", "memory_tier_size"),
         ("gateway.config.memory_limit=1048576", "256 MiB"),
         ("gateway.dataplane.resources.limits.memory=383Mi", "384Mi"),
         ("gateway.control.resources.limits.memory=1GB", "not a quantity"),

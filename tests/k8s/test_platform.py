@@ -61,7 +61,7 @@ def tenant(cluster: Release, log_dir: Path) -> Iterator[Release]:
     values = {
         "replicas": 2,
         "engine": {**TEST_ENGINE, **AS_USER, **fields},
-        "gateway": AS_USER,
+        "gateway": {**AS_USER, "config": {"memory_tier_size": 256 << 20}},
         "cluster": {"release": "akv", "namespace": "platform"},
         **NO_FS_GROUP,
     }

@@ -173,6 +173,8 @@ gateway:
     core_list: auto
     # With server.share, `placement: spread` keeps one copy of each block, and uses more network bandwidth.
     shared_memory_size: 2147483648  # 256 MiB per client process; see docs/deploy/plan.md
+    # The memory tier takes the node's idle memory, so the gateway's memory limit is 4Ti. Under a quota on
+    # limits.memory, set memory_tier_size to a number of bytes, or to off.
   namespaceSecrets: ""  # Secret with the `namespace_secrets` file under `secrets.yaml`
   volumes: []  # volumes for the volumeMounts of `control` and `dataplane`
   control:

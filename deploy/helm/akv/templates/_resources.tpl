@@ -72,28 +72,67 @@ Takes (list ROOT AUTO). Returns the MiB for the dataplane's queues on 64 paths, 
 {{- ternary (mul .Values.spdk.hugepagesGiB 1073741824) $config.hugepages_size (eq .Values.profile "spdk") | min $config.shared_memory_size }}
 {{- end }}
 
-{{- define "akv.dataplane.resources" -}}
+{{/*
+Takes (list ROOT LIMIT_MIB), and returns the default memory limit in MiB with room for the memory tier. The request
+omits the tier, whose pages the kernel can take back. For `auto`, the limit exceeds the memory of a node.
+*/}}
+{{- define "akv.limitWithTierMiB" -}}
+{{- $config := (first .).Values.gateway.config }}
+{{- $size := dig "memory_tier_size" "auto" $config }}
+{{- if eq (toString $size) "auto" }}
+{{- max (last .) 4194304 }}
+{{- else if has (toString $size) (list "off" "false") }}
+{{- last . }}
+{{- else }}
+{{- add (last .) (divf $size 1048576 | ceil) }}
+{{- end }}
+{{- end }}
+
+{{/* The MiB that the dataplane's container needs without the memory tier. */}}
+{{- define "akv.dataplane.neededMiB" -}}
 {{- $config := .Values.gateway.config }}
 {{- $arenas := sub $config.shared_memory_size (include "akv.dataplane.hugepageBytes" .) }}
 {{- $socketValues := max 134217728 ($config.max_value_size | default 268435456) }}
 {{- $processMiB := add 128 (include "akv.dataplane.queuesMiB" (list . 32)) (include "akv.dataplane.reserveMiB" .) }}
-{{- $totalMiB := add $processMiB (divf (add $arenas $socketValues) 1048576 | ceil) }}
-{{- include "akv.resources" (list .Values.gateway.dataplane.resources $totalMiB $totalMiB) }}
+{{- add $processMiB (divf (add $arenas $socketValues) 1048576 | ceil) }}
 {{- end }}
 
-{{/* The default of memory_limit: the container's limit minus the reserve, which the dataplane must not use. */}}
+{{- define "akv.dataplane.resources" -}}
+{{- $resources := .Values.gateway.dataplane.resources | default dict }}
+{{- $neededMiB := include "akv.dataplane.neededMiB" . | int64 }}
+{{- $limitMiB := include "akv.limitWithTierMiB" (list . $neededMiB) | int64 }}
+{{- /*
+A pod with CPU limits may rely on the Guaranteed QoS class for exclusive cores. A memory limit above the request
+would end that class, so such a pod gets a higher limit only if the user has chosen the tier's size.
+*/}}
+{{- if and ($resources.limits).cpu (not (hasKey .Values.gateway.config "memory_tier_size")) }}
+{{- $limitMiB = $neededMiB }}
+{{- end }}
+{{- include "akv.resources" (list $resources $neededMiB $limitMiB) }}
+{{- end }}
+
+{{/*
+The default of memory_limit: the container's limit without the room for the memory tier, minus the reserve, which
+the dataplane must not use.
+*/}}
 {{- define "akv.dataplane.memoryLimit" -}}
-{{- $limit := include "akv.quantity" (include "akv.dataplane.resources" . | fromYaml).limits.memory | float64 }}
+{{- $neededMiB := include "akv.dataplane.neededMiB" . | int64 }}
+{{- $resources := include "akv.resources" (list .Values.gateway.dataplane.resources $neededMiB $neededMiB) | fromYaml }}
+{{- $limit := include "akv.quantity" $resources.limits.memory | float64 }}
 {{- sub $limit (mul (include "akv.dataplane.reserveMiB" .) 1048576) }}
 {{- end }}
 
 {{/*
-The resources of `akv serve`, which divides the memory limit among its processes. Takes (list RESOURCES DRIVES_GIB
-GATEWAY_MIB). The request can index drives that are full of 1 MiB blocks, and the limit 256 KiB blocks.
+The resources of `akv serve`, which divides the memory limit among its processes. Takes (list ROOT RESOURCES
+DRIVES_GIB GATEWAY_MIB), where GATEWAY_MIB is 0 without a gateway. The request can index drives that are full of 1 MiB
+blocks, and the limit 256 KiB blocks.
 */}}
 {{- define "akv.serve.resources" -}}
-{{- $capacityMiB := mul (index . 1) 1024 }}
+{{- $capacityMiB := mul (index . 2) 1024 }}
 {{- $requestMiB := add 2048 (div $capacityMiB 4096) }}
 {{- $limitMiB := add 2048 (last .) (div $capacityMiB 300) }}
-{{- include "akv.resources" (list (first .) $requestMiB $limitMiB) }}
+{{- if last . }}
+{{- $limitMiB = include "akv.limitWithTierMiB" (list (first .) $limitMiB) | int64 }}
+{{- end }}
+{{- include "akv.resources" (list (index . 1) $requestMiB $limitMiB) }}
 {{- end }}

@@ -37,7 +37,7 @@ usable, so the pod has to wait in any case. Devices count too, because they stay
 {{- if $server.share }}
 {{- $gatewayMiB = add $gatewayMiB 1024 }}
 {{- end }}
-{{- include "akv.dataplane.withDevices" (list . (include "akv.serve.resources" (list $server.resources $capacityGiB $gatewayMiB))) }}
+{{- include "akv.dataplane.withDevices" (list . (include "akv.serve.resources" (list . $server.resources $capacityGiB $gatewayMiB))) }}
 {{- end }}
 
 {{- define "akv.server.securityContext" -}}

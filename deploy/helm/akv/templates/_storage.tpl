@@ -250,7 +250,7 @@ lifecycle:
     failureThreshold: 18
     terminationGracePeriodSeconds: 30
   {{- $capacityGiB := mul $storage.drivesPerHost $storage.capacityGiB }}
-  {{- $resources := include "akv.serve.resources" (list $storage.card.resources $capacityGiB 0) | fromYaml }}
+  {{- $resources := include "akv.serve.resources" (list $ $storage.card.resources $capacityGiB 0) | fromYaml }}
   {{- if and $rdma .Values.rdma.resource }}
   {{- $_ := merge $resources.limits (dict .Values.rdma.resource 1) }}
   {{- end }}
