@@ -68,7 +68,7 @@ def verify(
         bool, typer.Option("--json", help="Print the result as JSON, without secrets or addresses.")
     ] = False,
 ) -> None:
-    """Check that vLLM or SGLang servers restore prompts from the cards, correctly and faster than prefill.
+    """Check that vLLM or SGLang servers restore prompts from akv, correctly and faster than prefill.
 
     Exit codes: 0 passed or only warnings, 1 a check failed, 2 could not run, 3 inconclusive, 130 interrupted.
     """
@@ -159,13 +159,13 @@ def _print(urls: Sequence[str], evidence: Evidence, verdicts: Mapping[str, Verdi
 
 def _times(cases: Sequence[Case]) -> Table:
     table = Table("", box=None, pad_edge=False)
-    for heading in ("prompt tokens", "from the cards", "prefill", "restore"):
+    for heading in ("prompt tokens", "from akv", "prefill", "restore"):
         table.add_column(heading, justify="right")
     for case in cases:
-        from_cards = max((run.report.sources.cards for run in case.loaded), default=0)
+        from_akv = max((run.report.sources.cards for run in case.loaded), default=0)
         restore = "-" if case.restore_seconds is None else f"{case.restore_seconds:.3f} s"
         table.add_row(
-            case.server, f"{case.tokens:,}", f"{from_cards:,}", f"{case.prefill_seconds:.3f} s", restore
+            case.server, f"{case.tokens:,}", f"{from_akv:,}", f"{case.prefill_seconds:.3f} s", restore
         )
     return table
 

@@ -10,11 +10,7 @@ from akv.cli.verify.evidence import Case, EngineKind, Evidence, Replica, Run
 from akv.cli.verify.outputs import Comparison
 
 _MAX_LISTED_CASES = 3
-# In simulation, coding agents need restores at `_BUSY_RESTORE_SPEEDUP` times the engine's prefill rate. Cards
-# of half that speed halved the number of requests served. With a CPU tier of twice the GPUs' KV cache, the
-# same cards caused no such drop.
-_BUSY_RESTORE_SPEEDUP = 5
-_NO_RESTORE = "Nothing was restored from the cards."
+_NO_RESTORE = "Nothing was restored from akv."
 _NO_GATEWAY = (
     "The gateway is stopped or hangs, or the engine cannot use its socket. Start it with `akv serve`, and "
     "compare its socket with the one in the engine's log, which also has the error."
@@ -28,7 +24,7 @@ _NO_CONNECTOR = {
     None: "It is neither vLLM nor SGLang. Start one with `akv run vllm serve` or `akv run sglang serve`.",
 }
 _CORRUPTION = (
-    "KV is corrupted between the device and the gateway, since reads from the cards are checksummed. "
+    "KV is corrupted between the device and the gateway, since the gateway verifies every read. "
     "Stop using akv with this engine, and report the bug with the output of --json."
 )
 _COMMON_INPUTS = {
@@ -101,7 +97,7 @@ def judge(evidence: Evidence) -> dict[str, Verdict]:
         "source": _check_source(evidence.cases),
         "outputs": _check_outputs(compared, Comparison(compared)),
         "sharing": _check_sharing(evidence),
-        "speed": _suggest_cpu_tier(_check_speed(evidence.cases), evidence),
+        "speed": _check_speed(evidence.cases),
         "stress": _check_stress(evidence),
     }
     if evidence.error:
@@ -199,7 +195,7 @@ def _check_source(cases: Sequence[Case]) -> Verdict:
         return _worst(misses)
     whole = sum(len(case.whole(runs)) for case, runs in tried)
     total = sum(len(runs) for _, runs in tried)
-    detail = f"{whole} of {total} restores came whole from the cards, and not from the engine's memory."
+    detail = f"{whole} of {total} restores came whole from akv, and not from the engine's memory."
     return Verdict(Status.PASSED, detail)
 
 
@@ -218,7 +214,7 @@ def _explain_miss(label: str, run: Run, cause_of_absence: str) -> Verdict:
         )
     elif report.lacked_room:
         detail = (
-            f"SGLang had no free cache space for the restore ({label}), so the cards were not tested. "
+            f"SGLang had no free cache space for the restore ({label}), so akv was not tested. "
             "Repeat the test with less traffic, or raise --hicache-ratio."
         )
         return Verdict(Status.NOT_CHECKED, detail)
@@ -229,7 +225,7 @@ def _explain_miss(label: str, run: Run, cause_of_absence: str) -> Verdict:
         )
     else:
         cause = cause_of_absence
-    return Verdict(Status.FAILED, f"{report.sources.cards:,} tokens came from the cards ({label}).", cause)
+    return Verdict(Status.FAILED, f"{report.sources.cards:,} tokens came from akv ({label}).", cause)
 
 
 def _check_outputs(cases: Sequence[Case], comparison: Comparison) -> Verdict:
@@ -254,7 +250,7 @@ def _check_outputs(cases: Sequence[Case], comparison: Comparison) -> Verdict:
     if not from_cards:
         return Verdict(Status.NOT_CHECKED, _NO_RESTORE)
     if missing := sorted({case.server for case in cases if case.restored} - from_cards):
-        return Verdict(Status.NOT_CHECKED, f"Nothing was restored from the cards on {', '.join(missing)}.")
+        return Verdict(Status.NOT_CHECKED, f"Nothing was restored from akv on {', '.join(missing)}.")
     conclusive = [case for case, _ in compared if comparison.is_sensitive(case)]
     if noisy := sorted(from_cards - {case.server for case in conclusive}):
         detail = (
@@ -309,28 +305,11 @@ def _check_speed(cases: Sequence[Case]) -> Verdict:
     if not gains or any(case.restore_seconds is None for case in cases if case.engine.loads):
         return Verdict(Status.NOT_CHECKED, "Needs a whole restore at every length.")
     if slow:
-        cause = "The engine computes short prompts faster than a card delivers them. Longer prompts gain."
+        cause = "The engine computes short prompts faster than akv delivers them. Longer prompts gain."
         return Verdict(Status.WARNING, slowness, cause)
     return Verdict(
         Status.PASSED, f"Restoring is {min(gains):.1f} to {max(gains):.1f} times as fast as prefill."
     )
-
-
-def _suggest_cpu_tier(speed: Verdict, evidence: Evidence) -> Verdict:
-    """Add advice if a vLLM server restores its longest prompt too slowly for a busy engine."""
-    for replica in evidence.replicas:
-        cases = [case for case in evidence.cases if case.server == replica.name]
-        longest = max(cases, key=lambda case: case.tokens, default=None)
-        if longest is None or longest.restore_seconds is None or not longest.engine.can_add_cpu_tier:
-            continue
-        if longest.prefill_seconds < _BUSY_RESTORE_SPEEDUP * longest.restore_seconds:
-            advice = (
-                f"Cards that are less than {_BUSY_RESTORE_SPEEDUP} times as fast as prefill limit a busy "
-                "engine. Add drives, or add vLLM's CPU tier with --kv-offloading-size GIB. The tier must be "
-                "about twice the KV cache of all GPUs together, because a smaller tier gains little."
-            )
-            return replace(speed, detail=f"{speed.detail} {advice}")
-    return speed
 
 
 def _check_stress(evidence: Evidence) -> Verdict:
@@ -349,5 +328,5 @@ def _check_stress(evidence: Evidence) -> Verdict:
     if unread := sorted({case.server for case in cases} - {case.server for case in read}):
         detail = f"The cards were too small or too busy to keep any of the flood of {', '.join(unread)}."
         return Verdict(Status.NOT_CHECKED, detail)
-    counts = f"Of {len(cases)} prompts, {len(evicted)} left the device and {len(read)} came from the cards."
+    counts = f"Of {len(cases)} prompts, {len(evicted)} left the device and {len(read)} came from akv."
     return Verdict(Status.PASSED, f"{counts} {verdict.detail}")

@@ -260,7 +260,7 @@ def test_stress_needs_an_overflow_and_a_restore(restored: list[Run], status: Sta
 def test_stress_needs_a_restore_from_the_cards_on_every_server() -> None:
     stored = replace(healthy(), restored=[run(host=WHOLE), run(cards=WHOLE)])
     dropped = replace(healthy(), restored=[run(host=WHOLE), run()])
-    assert "1 came from the cards" in verdicts(healthy(), stress=[stored, dropped])["stress"].detail
+    assert "1 came from akv" in verdicts(healthy(), stress=[stored, dropped])["stress"].detail
     stress = [stored, replace(dropped, server="two")]
     assert verdicts(healthy(), healthy("two"), stress=stress)["stress"].status is Status.NOT_CHECKED
 
@@ -283,16 +283,3 @@ def test_every_prompt_is_long_enough_to_be_loaded() -> None:
 def test_context_must_hold_two_blocks() -> None:
     with pytest.raises(ValueError, match="to 80"):
         plan_lengths(79, 32)
-
-
-@pytest.mark.parametrize(
-    ("can_add", "seconds", "is_suggested"),
-    [(True, 1, False), (True, 2, True), (True, 9, True), (False, 2, False)],
-)
-def test_cpu_tier_is_suggested_for_slow_cards(can_add: bool, seconds: float, is_suggested: bool) -> None:
-    report = replace(run().report, engine=replace(ENGINE, can_add_cpu_tier=can_add))
-    computed = [replace(run(seconds=5), report=report)]
-    short = replace(healthy(), tokens=40, computed=computed, restored=[run(seconds=4, cards=32)])
-    long = replace(healthy(), computed=computed, restored=[run(seconds=seconds, cards=WHOLE)])
-    evidence = Evidence([Replica("one", "m", report)], [short, long])
-    assert ("--kv-offloading-size" in judge(evidence)["speed"].detail) == is_suggested
