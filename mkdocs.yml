@@ -51,6 +51,7 @@ nav:
       - operate/status.md
       - operate/clustercli.md
       - operate/cache-stats.md
+      - operate/memory.md
       - operate/drives.md
       - operate/endurance.md
       - operate/cluster.md
