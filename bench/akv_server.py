@@ -12,6 +12,9 @@ from akv.cli.local.process import Process, wait_until
 from controlplane.base.programs import python_module
 from controlplane.base.server_paths import ServerPaths
 
+# The option of a benchmark that measures drives or links, and whose reads must therefore reach a card.
+NO_MEMORY_TIER = "--memory-tier=off"
+
 
 class AkvServer(Process):
     """An `akv serve` whose state, and by default whose card's file, are in `directory`."""
@@ -26,12 +29,12 @@ class AkvServer(Process):
 
     def remote(self, directory: Path, *options: object) -> AkvServer:
         """Return a stopped server without drives, which uses the card of this running server."""
-        settings = yaml.safe_load((self.paths.runtime / "serve-gateway.yaml").read_text())
+        settings = yaml.safe_load(self.paths.gateway_config.read_text())
         config = directory.with_suffix(".yaml")
         config.write_text(
             yaml.dump({key: settings[key] for key in ("storage_devices", "dhchap_secret_file")})
         )
-        return AkvServer(directory, "--no-drives", "--config", config, *options)
+        return AkvServer(directory, "--no-drives", NO_MEMORY_TIER, "--config", config, *options)
 
     def connect(self) -> Client:
         return connect(str(self.paths.gateway_socket), namespace="bench", timeout=60.0)

@@ -16,6 +16,8 @@ from akv.cli.local import LocalCard, LocalCluster, LocalGateway
 from akv.cli.local.process import wait_until
 from bench.peers.install import run_command
 
+# The gateway settings with which every hit is read from the cards.
+DRIVES_ONLY = {"memory_tier_size": 0}
 _CGROUPS = Path("/sys/fs/cgroup")
 
 
@@ -85,13 +87,13 @@ def throttled_drives(count: int, size: int, *, bytes_per_s: int | None = None) -
 
 
 class ThrottledCluster(LocalCluster):
-    """A gateway with default settings, and one card on all of the drives, with `capacity` bytes of each.
+    """A gateway without a memory tier, and one card on all of the drives, with `capacity` bytes of each.
 
     The gateway reads the drives too, so both run in the drives' cgroup and share each drive's limit.
     """
 
     def __init__(self, drives: ThrottledDrives, capacity: int) -> None:
-        super().__init__(capacity=capacity)
+        super().__init__(capacity=capacity, settings=DRIVES_ONLY)
         self.drives = drives
 
     def _start_card(self, card: LocalCard) -> None:

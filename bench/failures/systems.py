@@ -112,7 +112,14 @@ class Akv(System):
         # A local cluster shortens the leader's cycle. An empty value restores the production default.
         os.environ["AWC_CYCLE_SECONDS"] = ""
         self._cluster = self._stack.enter_context(
-            LocalCluster(self._directory, cards=NODES, hosts=NODES, capacity=NODE_BYTES, persistent=True)
+            LocalCluster(
+                self._directory,
+                cards=NODES,
+                hosts=NODES,
+                capacity=NODE_BYTES,
+                persistent=True,
+                settings={"memory_tier_size": 0},
+            )
         )
         self.nodes = self._cluster.cards
         self._start_worker([sys.executable], "akv", self._cluster.gateway.socket)

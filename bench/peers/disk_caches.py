@@ -18,7 +18,7 @@ from pathlib import Path
 import psutil
 
 from akv.cli.local.process import wait_until
-from bench.akv_server import AkvServer
+from bench.akv_server import NO_MEMORY_TIER, AkvServer
 from bench.failures.damage import Extent, flip_values
 from bench.peers.install import Installation
 from bench.peers.systems import AKV, HOST, Launcher, System, wait_for_port
@@ -135,7 +135,7 @@ class Akv(DiskCache):
 
     def _launch(self, launcher: Launcher) -> System:
         capacity = 2 * self._shape.prompts * self._shape.prompt_bytes
-        server = AkvServer(self._directory / "state", "--capacity", capacity, self._drive)
+        server = AkvServer(self._directory / "state", "--capacity", capacity, NO_MEMORY_TIER, self._drive)
         server.log_file = launcher.directory / "server.log"
         self._stack.enter_context(server).wait_ready()
         return launcher.start_worker(AKV, [sys.executable], AKV, [server.paths.gateway_socket], [server])

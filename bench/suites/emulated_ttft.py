@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from akv.cli.local import LocalCluster
-from bench.drives import ThrottledCluster, raid0, throttled_drives, unavailable_reason
+from bench.drives import DRIVES_ONLY, ThrottledCluster, raid0, throttled_drives, unavailable_reason
 from bench.measure import shuffled
 from bench.options import Options
 from bench.read_paths import expect_drive_reads
@@ -50,7 +50,7 @@ def measure(options: Options, result: Result) -> None:
     """Measure akv and vLLM's filesystem tier, on the file system of $TMPDIR and on separate loop devices."""
     tokens = 256 if options.quick else 2048
     result.conditions["emulated"] = {"tokens": tokens, "block_bytes": _BLOCK_BYTES}
-    with LocalCluster(cards=0) as cluster, Emulator(cluster.directory) as emulator:
+    with LocalCluster(cards=0, settings=DRIVES_ONLY) as cluster, Emulator(cluster.directory) as emulator:
         cluster.add_card(_CARD_BYTES, persistent=True, options=["--direct"])
         cluster.wait_active()
         testbed = _Testbed(_ONE_DRIVE, cluster, emulator, cluster.directory / "fs", tokens)

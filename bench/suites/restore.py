@@ -13,7 +13,7 @@ from akv_client.connector_options import ConnectorOptions
 from akv_client.transfer.block_store import BlockStore
 
 from akv.cli.local.process import wait_until
-from bench.akv_server import AkvServer
+from bench.akv_server import NO_MEMORY_TIER, AkvServer
 from bench.measure import cpu_seconds, shuffled
 from bench.options import Options
 from bench.read_paths import expect_drive_reads
@@ -46,9 +46,10 @@ def run(options: Options, result: Result) -> None:
     capacity = _CAPACITY_IN_PROMPTS * size
     rounds = _ROUNDS_PER_REPEAT * options.repeats
     result.conditions = {"bytes": size, "value_bytes": VALUE_BYTES, "capacity": capacity, "workers": _WORKERS}
+    server_options = ("--capacity", capacity, "--workers", _WORKERS, NO_MEMORY_TIER)
     with (
         tempfile.TemporaryDirectory(prefix="akv-") as directory,
-        AkvServer(Path(directory, "local"), "--capacity", capacity, "--workers", _WORKERS) as server,
+        AkvServer(Path(directory, "local"), *server_options) as server,
         ExitStack() as stack,
     ):
         server.wait_ready()

@@ -59,7 +59,7 @@ class _Server:
 
     def __init__(self, cluster: LocalCluster, card: LocalCard, placement: str) -> None:
         self.card = card
-        self.gateway = cluster.add_gateway(own_cards=[card.serial], placement=placement)
+        self.gateway = cluster.add_gateway(own_cards=[card.serial], placement=placement, memory_tier_size=0)
         options = ConnectorOptions(str(self.gateway.socket), io_timeout=_TIMEOUT)
         self.store = BlockStore(options, arena_bytes=16 << 20)
 

@@ -7,6 +7,7 @@ import subprocess
 from contextlib import ExitStack
 
 from akv.cli.local import LocalCluster, LocalGateway
+from bench.drives import DRIVES_ONLY
 from bench.measure import shuffled
 from bench.options import Options
 from bench.read_paths import expect_drive_reads
@@ -37,7 +38,7 @@ def _measure_small_model(options: Options, result: Result) -> None:
     warm_tokens, cold_tokens = (256, 256) if options.quick else (2048, 1024)
     result.conditions = {"model": SMOLLM2, "dtype": "float32", "cards": 1, "direct_io": True}
     with ExitStack() as stack:
-        cluster = stack.enter_context(LocalCluster(cards=0))
+        cluster = stack.enter_context(LocalCluster(cards=0, settings=DRIVES_ONLY))
         cluster.add_card(_CARD_BYTES, persistent=True, options=["--direct"])
         cluster.wait_active()
         configs = {
