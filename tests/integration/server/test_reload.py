@@ -19,6 +19,8 @@ from akv.server.drive_list import MIN_CAPACITY, choose_cards
 from akv.server.drive_plan import CardSpec
 from akv.server.errors import ServerError
 from akv.server.modes import choose_mode
+from akv.server.peers.discovery import PeerSettings
+from akv.server.peers.secret import PeerSecret
 from akv.server.service import configure_at_start
 from akv.server.settings import ClusterHost, SettingsSource
 from controlplane.base.addresses import parse_host_port
@@ -64,7 +66,7 @@ def runnable(**changes: object) -> str:
 
 def written(server: Server) -> GatewayConfig:
     """Return the settings that the gateway's processes would read."""
-    return load_gateway_config(server.paths.runtime / "serve-gateway.yaml")
+    return load_gateway_config(server.paths.gateway_config)
 
 
 @pytest.mark.parametrize(
@@ -81,6 +83,35 @@ async def test_gateway_without_drives_gets_every_setting_and_no_secret(file: Pat
     server = await configure(file, [])
     keys = {*yaml.safe_load(text), "dhchap_secret_file", "storage_devices"}
     assert written(server).model_dump(include=keys) == load_gateway_config(file).model_dump(include=keys)
+    await server.close()
+
+
+async def test_only_a_single_server_declares_its_cards_unshared(file: Path, cards: list[CardSpec]) -> None:
+    single = await configure(file, cards)
+    assert not written(single).shared_storage
+    secret = file.with_name("peers.secret")
+    secret.touch(0o600)
+    secret.write_text(os.urandom(32).hex())
+    sharing = choose_mode(single.paths, {}, None, PeerSettings(["gpu1"], PeerSecret.read(secret)))
+    assert sharing.gateway_defaults(single.cards, single.budget)["shared_storage"]
+    await single.close()
+
+    file.write_text(runnable())
+    for cluster in (None, CLUSTER):
+        server = await configure(file, [], cluster)
+        assert written(server).shared_storage
+        await server.close()
+
+
+@pytest.mark.parametrize(("text", "size"), [("off", 0), ("0", 0), ("1073741824", 1 << 30)])
+async def test_reload_changes_the_memory_tier(
+    file: Path, cards: list[CardSpec], text: str, size: int
+) -> None:
+    server = await configure(file, cards)
+    assert written(server).memory_tier_size == "auto"
+    file.write_text(f"memory_tier_size: {text}")
+    assert await server.reload()
+    assert written(server).memory_tier_size == size
     await server.close()
 
 

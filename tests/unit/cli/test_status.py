@@ -99,6 +99,30 @@ def test_reads_from_peers_are_shown_only_on_a_server_with_peers() -> None:
     assert "2 more" in screen
 
 
+TIER = cache_pb2.ConnectedGateway(memory_tier=cache_pb2.MemoryTier(size_bytes=2 * TIB, used_bytes=TIB))
+NO_TIER = cache_pb2.ConnectedGateway(memory_tier=cache_pb2.MemoryTier(off_reason="the reason"))
+
+
+@pytest.mark.parametrize(
+    ("gateways", "expected"),
+    [
+        ([TIER], "1 TiB of 2 TiB used"),
+        ([NO_TIER], "off: the reason"),
+        ([TIER, TIER], "2 TiB of 4 TiB used, on 2 gateways"),
+        ([TIER, NO_TIER], "1 TiB of 2 TiB used; off on 1 of 2 gateways: the reason"),
+        ([cache_pb2.ConnectedGateway(memory_tier=TIER.memory_tier, late=True)], "unknown"),
+        ([cache_pb2.ConnectedGateway()], "unknown"),
+    ],
+)
+def test_screen_shows_the_memory_tier(gateways: list[cache_pb2.ConnectedGateway], expected: str) -> None:
+    *others, traffic = full_cache()
+    assert isinstance(traffic, cache_pb2.GetTrafficResponse)
+    traffic.gateways.extend(gateways)
+    health, screen = status(*others, traffic)
+    assert health == "healthy"
+    assert f"Memory:     {expected}\n" in screen
+
+
 def test_unknown_is_not_healthy() -> None:
     health, screen = status(pb.ListAlarmsResponse())
     assert health == "degraded"

@@ -83,9 +83,20 @@ def test_history_late_gateways_and_invented_cards() -> None:
     )
     text = rendered(traffic)
     assert "▁·█" in text
-    assert "gpu-1 pods unknown 40 s ago (late)" in text
+    assert "gpu-1 pods unknown unknown 40 s ago (late)" in text
     assert "late gateways is missing: 1 of 1" in text
     assert "INVENTED" not in text
+
+
+def test_gateways_show_their_memory_tier() -> None:
+    gateways = [
+        pb.ConnectedGateway(hostname="a", memory_tier=pb.MemoryTier(size_bytes=2 << 30, used_bytes=1 << 30)),
+        pb.ConnectedGateway(hostname="b", memory_tier=pb.MemoryTier(off_reason="a reason")),
+        pb.ConnectedGateway(hostname="c"),
+    ]
+    text = rendered(pb.GetTrafficResponse(cluster=pb.TrafficSeries(), gateways=gateways))
+    for row in ("a 0 1 GiB of 2 GiB", "b 0 off", "c 0 unknown"):
+        assert row in text
 
 
 def test_misses_are_listed_with_their_share() -> None:

@@ -56,6 +56,7 @@ DOCUMENTS: dict[str, dict[str, Any]] = {
                 cache_pb2.ConnectedGateway(
                     capacity=cache_pb2.GatewayCapacity(),
                     unencrypted_paths=["a"],
+                    memory_tier=cache_pb2.MemoryTier(),
                     control_version=cache_pb2.Version(),
                     dataplane_version=cache_pb2.Version(),
                 )
@@ -127,6 +128,9 @@ TYPES = {
     **dict.fromkeys(("release", "commit"), "str"),
     "link_bytes_per_second": "float",
     "saturated": "bool",
+    "memory_tier": "object",
+    "size_bytes": "int",
+    "off_reason": "str",
     "peers": "list of object",
     "address": "str",
     "serials": "list of str",

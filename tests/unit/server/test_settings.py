@@ -26,6 +26,11 @@ def test_an_option_overrides_the_file_and_the_variable(
     ("text", "options", "message"),
     [
         ("log_level: info", ["--metrics", "9557"], "write ADDRESS:PORT"),
+        ("log_level: info", ["--memory-tier", "half"], "expected auto, off or a size"),
+        ("log_level: info", ["--memory-tier", "64"], "at least 1 MiB"),
+        ("memory_tier_size: 2G", [], "bytes without a unit, 2147483648"),
+        ("memory_tier_size: on", [], "write auto, off"),
+        ("start_clean: 1", [], "shared_storage"),
         ("log_levl: info", [], "log_level"),
         ("state_dir: /elsewhere", [], "pass --dir"),
         ("cluster_hostname: storage-1", ["/dev/nvme1n1"], "would not use the drives"),

@@ -45,6 +45,18 @@ def test_sums_the_latest_report_of_each_gateway() -> None:
     )
 
 
+def test_memory_tier_is_listed_unless_it_is_unknown_or_malformed() -> None:
+    table = ReportTable(0.0)
+    tier = pb.MemoryTier(size_bytes=8, used_bytes=3)
+    table.add("pod", report(1, memory_tier=tier), 0.0)
+    table.add("pod", report(2), 0.0)
+    with pytest.raises(InvalidRequest, match="memory_tier"):
+        table.add("pod", report(3, memory_tier=pb.MemoryTier(off_reason="two\nlines")), 0.0)
+    current, earlier = table.traffic(0.0).gateways
+    assert current.memory_tier == tier
+    assert not earlier.HasField("memory_tier")
+
+
 def test_card_faults_are_warnings_about_registered_cards() -> None:
     table = ReportTable(0.0)
     table.add("pod", report(0, card_faults={"L0P0": "slow", "L0P1": "connection-limit"}), 0.0)

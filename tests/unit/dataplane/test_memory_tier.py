@@ -1,0 +1,188 @@
+"""The size of the memory tier, on trees of files that stand for /proc and /sys."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from controlplane.base.tasks import until_first
+from dataplane import memory_tier
+from dataplane.memory_tier import MemoryTierSize, idle_memory, lazy_free_works
+from tests.support.memory_cgroup import memory_cgroup
+from tests.support.procs import python_environment
+
+MIB = 1 << 20
+GIB = 1 << 30
+V1_UNLIMITED = 9223372036854771712
+# Prints the idle memory at first, with 64 MiB of lazily freed pages, and with as much shared memory too.
+FILLER = """
+import mmap
+from dataplane.memory_tier import idle_memory
+def fill(flags):
+    memory = mmap.mmap(-1, 64 << 20, flags=flags)
+    memory[::mmap.PAGESIZE] = b"x" * (len(memory) // mmap.PAGESIZE)
+    return memory
+print(idle_memory())
+tier = fill(mmap.MAP_PRIVATE)
+tier.madvise(8)
+print(idle_memory())
+shared = fill(mmap.MAP_SHARED)
+print(idle_memory())
+"""
+
+
+def write(root: Path, files: dict[str, object]) -> None:
+    for name, value in files.items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(f"{value}\n")
+
+
+def meminfo(available: int) -> str:
+    return f"MemTotal:       999999999 kB\nMemAvailable:   {available >> 10} kB"
+
+
+@pytest.fixture
+def root(tmp_path: Path) -> Path:
+    """Return the files of a host with 100 GiB available, on which MADV_FREE works."""
+    files: dict[str, object] = {
+        "proc/meminfo": meminfo(100 * GIB),
+        "proc/self/smaps_rollup": "Rss:  2048 kB\nLazyFree:     992 kB",
+        "proc/self/cgroup": "4:memory:/pod/gateway\n0::/pod/gateway",
+        "proc/sys/vm/overcommit_memory": 0,
+    }
+    write(tmp_path, files)
+    return tmp_path
+
+
+@pytest.mark.parametrize(
+    ("setting", "expected"), [("auto", 75 * GIB), (90 * GIB, 90 * GIB), (500 * GIB, 100 * GIB)]
+)
+def test_size_is_bounded_by_the_available_memory(root: Path, setting: int, expected: int) -> None:
+    tier = MemoryTierSize(setting, root, {})
+    assert (tier.bytes, tier.off_reason) == (expected, None)
+
+
+def test_zero_turns_the_tier_off(root: Path) -> None:
+    tier = MemoryTierSize(0, root, {})
+    assert tier.bytes == 0
+    assert tier.off_reason
+
+
+@pytest.mark.parametrize(
+    ("files", "environment", "cause", "explicit_size"),
+    [
+        ({"proc/self/smaps_rollup": "LazyFree:  0 kB"}, {}, "MADV_FREE", 500 * GIB),
+        ({"proc/self/smaps_rollup": "Rss:  2048 kB"}, {}, "MADV_FREE", 500 * GIB),
+        ({}, {"SLURM_JOB_ID": "7"}, "Slurm", 100 * GIB),
+        ({"proc/sys/vm/overcommit_memory": 2}, {}, "overcommit", 100 * GIB),
+    ],
+)
+def test_only_a_size_turns_the_tier_on_where_it_could_harm_an_engine(
+    root: Path, files: dict[str, object], environment: dict[str, str], cause: str, explicit_size: int
+) -> None:
+    write(root, files)
+    automatic = MemoryTierSize("auto", root, environment)
+    assert automatic.bytes == 0
+    assert cause in str(automatic.off_reason)
+    assert "--memory-tier" in str(automatic.off_reason)
+    explicit = MemoryTierSize(500 * GIB, root, environment)
+    assert (explicit.bytes, explicit.off_reason) == (explicit_size, None)
+
+
+def test_probe_notices_a_refused_call(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert lazy_free_works()
+    monkeypatch.setattr(memory_tier, "_MADV_FREE", 9999)  # The call fails with EINVAL, as under gVisor.
+    assert not lazy_free_works(root)
+
+
+@pytest.mark.parametrize(
+    ("own", "parent", "expected"),
+    [
+        ({"memory.max": "max"}, {"memory.max": "max"}, 100),
+        ({"memory.max": 500 * GIB}, {}, 100),
+        ({"memory.max": 20 * GIB, "memory.high": "max"}, {}, 15),
+        ({"memory.max": 20 * GIB, "memory.high": 10 * GIB}, {}, 5),
+        ({"memory.max": 20 * GIB}, {"memory.max": 40 * GIB}, 13),
+        ({"memory.high": 2 * GIB}, {}, 0),
+    ],
+)
+def test_tightest_cgroup_of_version_2_counts(
+    root: Path, own: dict[str, object], parent: dict[str, object], expected: int
+) -> None:
+    statistics = f"file {7 * GIB}\nshmem {4 * GIB}\ninactive_file {2 * GIB}\nactive_file {GIB}"
+    write(root / "sys/fs/cgroup/pod/gateway", own | {"memory.current": 8 * GIB, "memory.stat": statistics})
+    write(root / "sys/fs/cgroup/pod", parent | {"memory.current": 30 * GIB, "memory.stat": statistics})
+    assert idle_memory(root) == expected * GIB
+
+
+def test_cgroup_of_version_1_counts_the_pages_of_its_descendants(root: Path) -> None:
+    files: dict[str, object] = {
+        "gateway/memory.limit_in_bytes": V1_UNLIMITED,
+        "memory.limit_in_bytes": 20 * GIB,
+        "memory.usage_in_bytes": 8 * GIB,
+        "memory.stat": f"inactive_file 0\ntotal_inactive_file {2 * GIB}\ntotal_active_file {GIB}",
+    }
+    write(root / "sys/fs/cgroup/memory/pod", files)
+    assert idle_memory(root) == 15 * GIB
+
+
+def test_real_cgroup_counts_lazily_freed_pages_as_available_but_not_shared_memory() -> None:
+    with memory_cgroup(512 * MIB) as launcher:
+        output = subprocess.check_output([*launcher, sys.executable, "-c", FILLER], env=python_environment())
+    at_first, with_tier, with_shared = map(int, output.split())
+    assert 400 * MIB < at_first < 512 * MIB
+    assert with_tier == pytest.approx(at_first, abs=16 * MIB)
+    assert with_shared == pytest.approx(at_first - 64 * MIB, abs=16 * MIB)
+
+
+@pytest.mark.parametrize("text", [None, "MemTotal: 1 kB"])
+def test_failed_measurement_keeps_the_size(root: Path, text: str | None) -> None:
+    tier = MemoryTierSize("auto", root, {})
+    (root / "proc/meminfo").unlink()
+    if text:
+        write(root, {"proc/meminfo": text})
+    tier.measure()
+    assert tier.bytes == 75 * GIB
+    assert MemoryTierSize("auto", root, {}).bytes == 0
+
+
+async def follow_until(tier: MemoryTierSize, condition: Callable[[list[int]], bool]) -> None:
+    """Follow the tier until `condition` holds for the sizes that were set."""
+    sizes: list[int] = []
+    reached = asyncio.Event()
+
+    def set_size(size: int) -> None:
+        sizes.append(size)
+        if condition(sizes):
+            reached.set()
+
+    async with asyncio.timeout(60):
+        await until_first(tier.follow(set_size), reached.wait())
+
+
+async def test_size_follows_the_available_memory(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(memory_tier, "POLL_SECONDS", 0.001)
+    tier = MemoryTierSize("auto", root, {})
+    write(root, {"proc/meminfo": meminfo(4 * GIB)})
+    await follow_until(tier, lambda sizes: sizes[-1] == 3 * GIB)
+    write(root, {"proc/meminfo": meminfo(8 * GIB)})
+    await follow_until(tier, lambda sizes: sizes[-1] == 6 * GIB)
+
+
+async def test_size_is_still_set_while_a_measurement_stalls(
+    root: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(memory_tier, "POLL_SECONDS", 0.001)
+    tier = MemoryTierSize("auto", root, {})
+    file = root / "proc/meminfo"
+    file.unlink()
+    os.mkfifo(file)
+    with file.open("r+b", buffering=0) as writer:  # A read blocks until the writer is closed.
+        await follow_until(tier, lambda sizes: sizes == [75 * GIB] * 20)
+        writer.write(meminfo(GIB).encode())
