@@ -46,8 +46,8 @@ class Rig:
 
     @contextmanager
     def serve(self, *arguments: object, drive_wait: int | None = None) -> Iterator[Program]:
-        """Run as another user, as the installed unit does."""
-        options = ["--dir", self.directory, *arguments]
+        """Run as another user, as the installed unit does. Every hit is read from the drives."""
+        options = ["--dir", self.directory, "--memory-tier=off", *arguments]
         if drive_wait is not None:
             options.append(f"--drive-wait={drive_wait}")
         with start_akv_as_nobody("serve", *options, launcher=self.throttle.launcher) as server:

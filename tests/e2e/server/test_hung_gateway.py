@@ -102,7 +102,7 @@ def kill_while_reading(dataplane: psutil.Process, client: Client, blocks: Mappin
 def test_akv_serve_replaces_it_and_can_stop(drive: FreezableDrive, short_path: Path) -> None:
     short_path.chmod(0o755)
     socket = str(short_path / "gateway.sock")
-    options = ["--dir", short_path, "--drives-per-card=1", f"--capacity={DRIVE_BYTES}"]
+    options = ["--dir", short_path, "--drives-per-card=1", f"--capacity={DRIVE_BYTES}", "--memory-tier=off"]
     with start_akv_as_nobody("serve", *options, drive.path, short_path) as server:
         server.wait_line("Ready", START_TIMEOUT, after=START)
         old = find_dataplane(server.pid)

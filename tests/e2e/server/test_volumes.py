@@ -27,7 +27,7 @@ pytestmark = pytest.mark.programs("cc")
 
 @contextmanager
 def serving(state: Path, volume: NetworkVolume, *arguments: object) -> Iterator[akv_client.Client]:
-    with start_akv("serve", "--dir", state, *arguments, **volume.environment) as server:
+    with start_akv("serve", "--dir", state, "--memory-tier=off", *arguments, **volume.environment) as server:
         server.wait_line("Ready", START_TIMEOUT, after=START)
         with akv_client.connect(
             ServerPaths.inside(state).gateway_socket, namespace="n", timeout=60

@@ -40,7 +40,7 @@ def printed_command(server: Program, name: str) -> Any:
 def test_server_reports_its_state_and_keeps_blocks_when_a_drive_is_added(
     short_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    options = ("serve", "--dir", short_path, "--capacity", "32M", "--dwpd", "0.5")
+    options = ("serve", "--dir", short_path, "--capacity", "32M", "--dwpd", "0.5", "--memory-tier=off")
     paths = ServerPaths(short_path, short_path)
     with start_akv(*options) as server:
         server.wait_line("Ready", START_TIMEOUT, after=START)
