@@ -143,9 +143,9 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
             backend=self._backend,
             capacity=self._capacity,
             memory_tier=cache_pb2.MemoryTier(
-                size_bytes=counters.get("memory_tier_limit_bytes"),
-                used_bytes=counters.get("memory_tier_bytes"),
-                off_reason=self._memory_tier_off_reason,
+                size_bytes=counters.get("memory_tier_limit_bytes", 0),
+                used_bytes=counters.get("memory_tier_bytes", 0),
+                off_reason=self._memory_tier_off_reason or "",
             ),
             namespace_states=[
                 dataplane_pb2.NamespaceState(
