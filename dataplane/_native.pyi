@@ -245,6 +245,12 @@ class Dataplane:
     def incompatible_clients(self) -> list[IncompatibleClient]:
         """Return the clients refused as incompatible in the last minute: at most 8, one per namespace."""
 
+    def set_memory_tier_size(self, size: int) -> None:
+        """Set the memory tier's capacity in bytes, without blocking.
+
+        Call this about once a second, because it also starts a search for reclaimed pages.
+        """
+
     def set_dhchap_secret(self, secret: str) -> None:
         """Replace the DH-HMAC-CHAP secret for new connections to cards."""
 

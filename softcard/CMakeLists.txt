@@ -4,7 +4,7 @@ add_library(akv_softcard STATIC
             common/buffer_budget.cpp common/faults.cpp common/mailbox.cpp
             store/aligned_buffer.cpp store/async_store.cpp store/card_file.cpp store/card_layout.cpp
             store/copy_reader.cpp store/drive.cpp store/drive_health.cpp store/drive_monitor.cpp store/drive_set.cpp
-            store/eviction_age.cpp store/eviction_policy.cpp store/file_store.cpp
+            store/file_store.cpp
             store/key_index.cpp store/lender.cpp store/log_reader.cpp store/log_writer.cpp store/loss.cpp
             store/memory_store.cpp store/record_index.cpp store/recovery.cpp store/segment_manager.cpp
             store/stale_marker.cpp store/trusted_path.cpp store/volume.cpp
@@ -13,7 +13,7 @@ add_library(akv_softcard STATIC
             target/local_store.cpp target/rdma_connection.cpp target/rdma_listener.cpp
             target/target.cpp target/tcp_connection.cpp target/tcp_listener.cpp target/worker.cpp
             transport/receiver.cpp transport/source_copier.cpp transport/transfers.cpp transport/tx_queue.cpp)
-target_link_libraries(akv_softcard PUBLIC akv_drive akv_nvme akv_verbs nlohmann_json::nlohmann_json
+target_link_libraries(akv_softcard PUBLIC akv_drive akv_eviction akv_nvme akv_verbs nlohmann_json::nlohmann_json
                       PRIVATE PkgConfig::SODIUM)
 # Its headers are included as "softcard/...".
 target_include_directories(akv_softcard PUBLIC ${PROJECT_SOURCE_DIR})

@@ -12,11 +12,12 @@ from pathlib import Path, PurePosixPath
 
 # In each stack, a file may include headers from its own folder and from the folders listed before it. An
 # entry does not cover subfolders. The software card is tested against the gateway's initiator, so the two
-# share only base/, nvme/, drive/ and verbs/. The card's store and transport are independent of each other.
+# share only base/, nvme/, drive/, verbs/ and eviction/. The card's store and transport are independent of
+# each other.
 STACKS = (
-    "base nvme drive verbs transport card card/spdk kv arena"
+    "base nvme drive verbs transport card card/spdk kv arena eviction memory"
     " gateway/protocol gateway/io gateway/placement gateway/session gateway python",
-    "base nvme drive softcard/common softcard/store softcard/target softcard/cli",
+    "base nvme drive eviction softcard/common softcard/store softcard/target softcard/cli",
     "base nvme verbs softcard/common softcard/transport softcard/target softcard/cli",
 )
 # The only header of the client that the gateway shares, and the only folder that may include it.

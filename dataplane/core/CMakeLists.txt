@@ -15,7 +15,7 @@ function(akv_add_python_module name)
 endfunction()
 
 # One static library per folder. tools/check_includes.py enforces the dependency order.
-foreach(part base nvme drive verbs transport card kv arena gateway)
+foreach(part base nvme drive verbs transport card kv arena eviction memory gateway)
   add_subdirectory(${part})
   akv_unity_build(akv_${part} 50)
 endforeach()

@@ -98,6 +98,7 @@ struct Call {
   size_t card_frame_start = 0;  // Index of the first key of the frame whose reply set `card`.
   uint32_t own_card = 0;        // EXISTS: the gateway's own card, or 0 without local placement.
   std::string own_keys;         // EXISTS: per key, 1 if an own card has the key. Empty without `own_card`.
+  std::string memory_keys;      // EXISTS: per key, 1 if the memory tier has the key. Empty without a tier.
   std::optional<Error> error;
   std::atomic<State> state = State::pending;
 };

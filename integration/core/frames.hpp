@@ -308,7 +308,9 @@ class FrameCodec {
     const size_t bitmap_bytes = (frame.count + 7) / 8;
     const size_t own_offset = wire::kExistsReplyBytes + bitmap_bytes;
     const bool has_own_keys = reply.body.size() > own_offset;
-    reply.check_length(has_own_keys ? own_offset + sizeof call.own_card + bitmap_bytes : own_offset);
+    const size_t memory_offset = own_offset + (has_own_keys ? sizeof call.own_card + bitmap_bytes : 0);
+    const bool has_memory_keys = reply.body.size() > memory_offset;
+    reply.check_length(memory_offset + (has_memory_keys ? bitmap_bytes : 0));
     const auto [prefix, miss_reason, card] = reply.at<wire::ExistsReply>(0);
     const auto bits_from = [&](size_t i) {
       return reply.at<uint8_t>(wire::kExistsReplyBytes + i / 8) >> i % 8;
@@ -319,10 +321,12 @@ class FrameCodec {
     if (call.done()) {
       return;
     }
-    if (has_own_keys) {
-      Reply own_keys = reply;
-      own_keys.body = reply.body.substr(own_offset);
-      decode_own_keys(frame, own_keys);
+    if (const auto own_card = has_own_keys ? wire::load<uint32_t>(&reply.body[own_offset]) : 0) {
+      call.own_card = own_card;
+      decode_bitmap(frame, reply.body.substr(own_offset + sizeof own_card), call.own_keys);
+    }
+    if (has_memory_keys) {
+      decode_bitmap(frame, reply.body.substr(memory_offset), call.memory_keys);
     }
     if (card != 0 && card != call.own_card && frame.start >= call.card_frame_start) {
       call.card = card;
@@ -340,14 +344,12 @@ class FrameCodec {
     }
   }
 
-  // Decodes the optional end of an EXISTS reply: the id of an own card, and a bitmap.
-  static void decode_own_keys(const Frame& frame, const Reply& fields) {
-    Call& call = *frame.call;
-    call.own_card = fields.at<uint32_t>(0);
-    call.own_keys.resize(call.count);
+  // Sets the frame's part of `flags`, which has one byte per key of the call.
+  static void decode_bitmap(const Frame& frame, std::string_view bitmap, std::string& flags) {
+    flags.resize(frame.call->count);
     for (size_t i = 0; i < frame.count; ++i) {
-      const auto bits = fields.at<uint8_t>(sizeof call.own_card + i / 8);
-      call.own_keys[frame.start + i] = static_cast<char>((bits >> i % 8) % 2);
+      const auto bits = static_cast<uint8_t>(bitmap[i / 8]);
+      flags[frame.start + i] = static_cast<char>((bits >> i % 8) % 2);
     }
   }
 

@@ -233,6 +233,11 @@ PyObject* call_own_keys(CallBinding& self, PyObject* /*args*/) {
   return PyBytes_FromStringAndSize(flags.data(), std::ssize(flags));
 }
 
+PyObject* call_memory_keys(CallBinding& self, PyObject* /*args*/) {
+  const std::string_view flags = self.call->done() ? std::string_view(self.call->memory_keys) : "";
+  return PyBytes_FromStringAndSize(flags.data(), std::ssize(flags));
+}
+
 PyObject* call_text(CallBinding& self, PyObject* /*args*/) {
   return PyBytes_FromStringAndSize(self.call->text.data(), std::ssize(self.call->text));
 }
@@ -471,11 +476,17 @@ constexpr PyMethodDef transport_method(const char* name, int flags = METH_NOARGS
 }
 
 std::array call_methods{
-    call_method<call_state>("state"),       call_method<call_wait>("wait"),
-    call_method<call_cancel>("cancel"),     call_method<call_abandon>("abandon"),
-    call_method<call_results>("results"),   call_method<call_card>("card"),
-    call_method<call_own_card>("own_card"), call_method<call_own_keys>("own_keys"),
-    call_method<call_text>("text"),         PyMethodDef{},
+    call_method<call_state>("state"),
+    call_method<call_wait>("wait"),
+    call_method<call_cancel>("cancel"),
+    call_method<call_abandon>("abandon"),
+    call_method<call_results>("results"),
+    call_method<call_card>("card"),
+    call_method<call_own_card>("own_card"),
+    call_method<call_own_keys>("own_keys"),
+    call_method<call_memory_keys>("memory_keys"),
+    call_method<call_text>("text"),
+    PyMethodDef{},
 };
 
 std::array transport_methods{

@@ -17,9 +17,10 @@ namespace akv::wire {
 inline constexpr std::uint32_t kMagic = 0x31564B41;  // "AKV1"
 // Increment the version with any change, even a new opcode or flag. tests/formats has a recording of each
 // version.
-inline constexpr std::uint16_t kVersion = 2;
+inline constexpr std::uint16_t kVersion = 3;
 // The wire version of the first release. A gateway supports every version from kOldestVersion to kVersion.
 inline constexpr std::uint16_t kOldestVersion = 2;
+inline constexpr std::uint16_t kMemoryTierVersion = 3;  // the first version whose frames mention the tier
 inline constexpr std::uint16_t kReply = 0x8000;  // set in the opcode of every frame that the gateway sends
 inline constexpr std::uint16_t kErrorOpcode = 0xFFFF;
 
@@ -29,13 +30,19 @@ inline constexpr std::uint32_t kFeatureRegions = 2;
 inline constexpr std::uint32_t kFeaturePidfd = 4;
 inline constexpr std::uint32_t kFeatureReleaseSocket = 8;
 inline constexpr std::uint32_t kFeatureFence = 16;
+// The client promises that a key's value never changes. Granted only if the gateway has a memory tier.
+inline constexpr std::uint32_t kFeatureImmutableValues = 32;
 
 // Flags in the status field of a request.
 inline constexpr std::uint16_t kPrefixOnly = 1;  // EXISTS: stop at the first absent key
 // EXISTS, PUT and ANCHOR: the last prefix key is an anchor, a key whose card the request must use.
 inline constexpr std::uint16_t kAnchored = 2;
-inline constexpr std::uint16_t kTrailing = 4;  // PUT: later blocks do not depend on these values
-inline constexpr std::uint16_t kNoCopy = 8;    // GET: keep no copy of values from other servers
+inline constexpr std::uint16_t kTrailing = 4;     // PUT: later blocks do not depend on these values
+inline constexpr std::uint16_t kNoCopy = 8;       // GET: keep no copy of values from other servers
+inline constexpr std::uint16_t kMemoryOnly = 16;  // PUT: give the values only to the memory tier
+
+// No card has this id, so that a client can use it for the memory tier.
+inline constexpr std::uint32_t kMemoryCard = 0xFFFFFFFF;
 
 // Region numbers that REGISTER never returns.
 inline constexpr std::uint16_t kRegionArena = 0;

@@ -65,7 +65,7 @@ struct ServeArguments {
   std::uint16_t file_readers{8};
   std::uint64_t max_keys{0};
   std::string index_memory;
-  std::chrono::seconds::rep share_timeout_s{kDefaultShareTimeout.count()};
+  std::chrono::seconds::rep share_timeout_s{akv::kDefaultShareTimeout.count()};
   std::string max_value{std::to_string(kDefaultMaxValueBytes >> 20U) + "M"};
   std::string in_capsule{"260K"};
   std::string buffer_memory{"1G"};

@@ -26,10 +26,10 @@
 
 #include "base/crc32c.hpp"
 #include "drive/stripes.hpp"
+#include "eviction/lineage.hpp"
 #include "nvme/kv.hpp"
 #include "nvme/local_io.hpp"
 #include "nvme/wire.hpp"
-#include "softcard/store/lineage.hpp"
 
 namespace akv::softcard {
 

@@ -55,7 +55,9 @@ class FileStore final : public Store {
     return index_.find(key);
   }
   [[nodiscard]] Lender* lender() noexcept override { return &lender_; }
-  [[nodiscard]] bool touch(const nvme::KvKey& key) override { return index_.touch(key); }
+  [[nodiscard]] bool touch(const nvme::KvKey& key, EvictionPolicy::Use use) override {
+    return index_.touch(key, use);
+  }
   [[nodiscard]] nvme::Status put(const nvme::KvKey& key, Value value, std::uint8_t options = 0) override;
   // Like put() or remove(), but usually returns before the record is written. The requests for a key take
   // effect in call order. Call poll() or drain() afterwards.

@@ -8,8 +8,8 @@
 #include <memory>
 #include <vector>
 
+#include "eviction/eviction_policy.hpp"
 #include "nvme/kv.hpp"
-#include "softcard/store/eviction_policy.hpp"
 #include "softcard/store/file_format.hpp"
 #include "softcard/store/store.hpp"
 

@@ -24,11 +24,11 @@ std::optional<std::uint32_t> MemoryStore::find(const nvme::KvKey& key) const {
   return found == entries_.end() ? std::nullopt : std::optional(found->second.value.size);
 }
 
-bool MemoryStore::touch(const nvme::KvKey& key) {
+bool MemoryStore::touch(const nvme::KvKey& key, EvictionPolicy::Use use) {
   const std::lock_guard lock(mutex_);
   const auto found = entries_.find(key);
   if (found == entries_.end()) return false;
-  policy_.touch(found->second.handle, EvictionPolicy::Use::lookup, std::chrono::steady_clock::now());
+  policy_.touch(found->second.handle, use, std::chrono::steady_clock::now());
   return true;
 }
 

@@ -5,7 +5,7 @@
 #include <map>
 #include <mutex>
 
-#include "softcard/store/eviction_policy.hpp"
+#include "eviction/eviction_policy.hpp"
 #include "softcard/store/store.hpp"
 
 namespace akv::softcard {
@@ -20,7 +20,7 @@ class MemoryStore final : public Store {
 
   [[nodiscard]] std::uint32_t max_value_bytes() const noexcept override { return max_value_bytes_; }
   [[nodiscard]] std::optional<std::uint32_t> find(const nvme::KvKey& key) const override;
-  [[nodiscard]] bool touch(const nvme::KvKey& key) override;
+  [[nodiscard]] bool touch(const nvme::KvKey& key, EvictionPolicy::Use use) override;
   [[nodiscard]] nvme::Status put(const nvme::KvKey& key, Value value, std::uint8_t options = 0) override;
   [[nodiscard]] nvme::Status get(const nvme::KvKey& key, Value& value) override;
   [[nodiscard]] nvme::Status remove(const nvme::KvKey& key) override;

@@ -26,11 +26,11 @@ std::optional<std::uint32_t> RecordIndex::find(const nvme::KvKey& key) const {
   return entry != nullptr && entry->live() ? std::optional(entry->value_bytes) : std::nullopt;
 }
 
-bool RecordIndex::touch(const nvme::KvKey& key) {
+bool RecordIndex::touch(const nvme::KvKey& key, EvictionPolicy::Use use) {
   const std::lock_guard lock(mutex_);
   const auto* const entry = keys_.find(key);
   if (entry == nullptr || !entry->live()) return false;
-  policy_.touch(entry->handle, EvictionPolicy::Use::lookup, std::chrono::steady_clock::now());
+  policy_.touch(entry->handle, use, std::chrono::steady_clock::now());
   return true;
 }
 

@@ -9,7 +9,7 @@
 #include <vector>
 
 #include "base/clock.hpp"
-#include "softcard/store/eviction_policy.hpp"
+#include "eviction/eviction_policy.hpp"
 #include "softcard/store/file_format.hpp"
 #include "softcard/store/key_index.hpp"
 #include "softcard/store/segment_manager.hpp"
@@ -27,7 +27,7 @@ class RecordIndex {
 
   // These four methods behave like the Store methods of the same names.
   [[nodiscard]] std::optional<std::uint32_t> find(const nvme::KvKey& key) const;
-  [[nodiscard]] bool touch(const nvme::KvKey& key);
+  [[nodiscard]] bool touch(const nvme::KvKey& key, EvictionPolicy::Use use);
   void walk(const nvme::KvKey& start, const std::function<bool(const nvme::KvKey&)>& visit) const;
   [[nodiscard]] StoreStats stats() const noexcept;
 

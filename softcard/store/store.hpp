@@ -7,10 +7,10 @@
 #include <string_view>
 
 #include "base/bytes.hpp"
+#include "eviction/eviction_policy.hpp"
 #include "nvme/kv.hpp"
 #include "nvme/status.hpp"
 #include "softcard/common/value.hpp"
-#include "softcard/store/eviction_age.hpp"
 
 namespace akv::softcard {
 
@@ -74,8 +74,8 @@ class Store {
   // Returns the value's size in bytes, or nullopt if the key is absent.
   [[nodiscard]] virtual std::optional<std::uint32_t> find(const nvme::KvKey& key) const = 0;
   [[nodiscard]] bool contains(const nvme::KvKey& key) const { return find(key).has_value(); }
-  // Like contains(), but the eviction policy counts the call as a use of the value.
-  [[nodiscard]] virtual bool touch(const nvme::KvKey& key) = 0;
+  // Like contains(), but the eviction policy counts the call as a `use` of the value.
+  [[nodiscard]] virtual bool touch(const nvme::KvKey& key, EvictionPolicy::Use use) = 0;
   // Stores the value. `options` are the NVMe Store options. Returns a check_store_options() status,
   // kCapacityExceeded if the value is too large or the file system is full, or kInternalError on an I/O
   // error.

@@ -11,8 +11,8 @@
 #include "nvme/connect.hpp"
 #include "nvme/dhchap.hpp"
 
+#include "eviction/eviction_policy.hpp"
 #include "softcard/store/card_layout.hpp"
-#include "softcard/store/eviction_policy.hpp"
 
 namespace akv::softcard {
 

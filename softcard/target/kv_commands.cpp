@@ -107,6 +107,13 @@ void retrieve(Connection& connection, const Request& request, const KvCommand& c
   connection.respond(cid, nvme::kKvKeyDoesNotExist);
 }
 
+void exist(Connection& connection, std::uint16_t cid, const KvCommand& command) {
+  using Use = EvictionPolicy::Use;
+  const Use use = (command.options & nvme::kExistAsRead) != 0 ? Use::read : Use::lookup;
+  const bool is_present = connection.target().store().touch(command.key, use);
+  connection.respond(cid, is_present ? nvme::kSuccess : nvme::kKvKeyDoesNotExist);
+}
+
 void remove(Connection& connection, std::uint16_t cid, const KvCommand& command) {
   const auto lock = connection.block_close();
   auto pending = connection.begin_pending(cid, 0);
@@ -174,8 +181,7 @@ void dispatch(Connection& connection, const Request& request, const KvCommand& c
       return remove(connection, cid, command);
     case KvOpcode::exist:
       ++counters.exist;
-      return connection.respond(
-          cid, connection.target().store().touch(command.key) ? nvme::kSuccess : nvme::kKvKeyDoesNotExist);
+      return exist(connection, cid, command);
   }
 }
 

@@ -72,7 +72,10 @@ def _record_layout(directory: Path, drives: int, options: Sequence[str]) -> Reco
 
 def _record(directory: Path) -> Recording:
     cards = {name: _record_layout(directory / name, *layout) for name, layout in LAYOUTS.items()}
-    return {"exact": declarations(HEADER) + declarations("softcard/store/lineage.hpp"), "cards": cards}
+    return {
+        "exact": declarations(HEADER) + declarations("dataplane/core/eviction/lineage.hpp"),
+        "cards": cards,
+    }
 
 
 FORMAT = Format("card", constant(HEADER, "kFileVersion"), f"kFileVersion in {HEADER}", _record)

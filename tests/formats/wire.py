@@ -50,11 +50,18 @@ def _use_a_region(client: Client, _: Callable[[int], object]) -> None:
     client.get([_A], [region.view[8193:16384]])
 
 
-# The client's calls and the size of its arena, by namespace.
+def _use_the_memory_tier(client: Client, _: Callable[[int], object]) -> None:
+    # The value is not looked up, because it enters the tier only if a page happens to be ready.
+    client.submit_put([_A], [b"first"], memory_only=True).result()
+    client.exists([_B, _C])
+
+
+# The client's calls and options, by namespace.
 _SESSIONS = {
-    "inline": (_use_every_request, 0),
-    "arena": (_use_every_request, 1 << 20),
-    "region": (_use_a_region, 0),
+    "inline": (_use_every_request, {"arena_bytes": 0}),
+    "arena": (_use_every_request, {"arena_bytes": 1 << 20}),
+    "region": (_use_a_region, {"arena_bytes": 0}),
+    "memory": (_use_the_memory_tier, {"arena_bytes": 0, "immutable_values": True}),
 }
 
 
@@ -74,16 +81,18 @@ def _normalised(frame: bytes) -> str:
 
 @contextmanager
 def gateway(directory: Path) -> Iterator[Dataplane]:
-    with Dataplane(directory, thread_pool_size=1, max_value_size=1 << 20) as dataplane:
+    with Dataplane(
+        directory, thread_pool_size=1, max_value_size=1 << 20, memory_tier_size=16 << 20
+    ) as dataplane:
         dataplane.apply([TestCard("W0")])
         yield dataplane
 
 
 def _record_session(dataplane: Dataplane, namespace: str) -> list[str]:
-    calls, arena_bytes = _SESSIONS[namespace]
+    calls, options = _SESSIONS[namespace]
     with (
         GatewayProxy(dataplane.directory / f"{namespace}.sock", dataplane.client_socket) as proxy,
-        connect(proxy.path, namespace=namespace, arena_bytes=arena_bytes, strict=True, timeout=60) as client,
+        connect(proxy.path, namespace=namespace, strict=True, timeout=60, **options) as client,
     ):
         calls(client, lambda opcode: wait_until(lambda: proxy.frames(opcode), f"opcode {opcode}"))
         frames = [(opcode, _normalised(frame)) for opcode, frame in proxy.transcript]

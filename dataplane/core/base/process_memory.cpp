@@ -29,6 +29,7 @@ constexpr std::uint64_t kMaxStagingBytes = std::uint64_t{256} << 10U;
 
 std::atomic<std::uint64_t> heap_limit{0};
 std::atomic<std::uint64_t> unchecked_bytes{0};
+std::atomic<std::uint64_t> excluded_bytes{0};
 std::atomic<std::uint64_t> socket_limit{0};
 std::atomic<std::uint64_t> socket_count{0};
 
@@ -62,10 +63,14 @@ void trim_heap_before(std::uint64_t bytes) noexcept {
   if (heap_limit == 0 || (unchecked_bytes += bytes) < kBytesPerHeapCheck) return;
   unchecked_bytes = 0;
   try {
-    if (anonymous_bytes() + bytes > heap_limit) trim_heap();
+    if (anonymous_bytes() + bytes > heap_limit + excluded_bytes) trim_heap();
   } catch (const std::bad_alloc&) {
     trim_heap();
   }
+}
+
+void exclude_from_heap(std::int64_t change) noexcept {
+  excluded_bytes += static_cast<std::uint64_t>(change);
 }
 
 SocketShare::SocketShare() noexcept : buffer_bytes_(kAmpleBufferBytes) {

@@ -23,6 +23,10 @@ void set_process_memory_limits(const ProcessMemoryLimits& limits) noexcept;
 // in again takes as long as copying them.
 void trim_heap_before(std::uint64_t bytes) noexcept;
 
+// Adds `change` to the resident bytes that do not count towards `heap_bytes`, because the kernel can reclaim
+// them. Thread-safe.
+void exclude_from_heap(std::int64_t change) noexcept;
+
 // Limits a TCP socket's buffers to an equal share of `socket_bytes`. The kernel autotunes the buffers until
 // the share first falls below 8 MiB per buffer. From then on, apply() sets their size.
 class SocketShare {

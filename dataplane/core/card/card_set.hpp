@@ -149,6 +149,7 @@ struct CardCondition {
   std::uint64_t capacity_bytes{0};  // of the KV namespace; 0 if unknown
   Slowness slow{};
   std::uint64_t serving_workers{0};  // bit i is set if worker i has a connected queue
+  bool is_software{false};           // the card is an akv-softcard
 };
 
 // Threading: one control thread calls apply() and stop(), each worker calls queue(), serving_worker() and

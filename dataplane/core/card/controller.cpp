@@ -228,6 +228,7 @@ void Controller::go_live() {
   aer_due_ = admin_->attached() == nullptr;
   if (queue_connect_fault_ == CardFault::connection_limit)
     card_.recent_fault.record(queue_connect_fault_, live_since_);
+  card_.is_software.store(bring_up_->subsystem().model == nvme::kSoftwareCardModel);
   card_.capacity_bytes.store(bring_up_->info().capacity_bytes);
   card_.used_bytes.store(bring_up_->info().used_bytes);
   card_.max_value_bytes.store(bring_up_->info().max_value_bytes);

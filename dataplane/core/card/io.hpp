@@ -56,6 +56,8 @@ struct IoRequest {
   // `unchecked` result fails verification, the caller retries with this flag cleared, so that the card
   // detects, drops and counts a damaged value.
   bool caller_verifies{false};
+  // Exist only: sets nvme::kExistAsRead, which only a software card accepts.
+  bool counts_as_read{false};
   // True if, after a gateway crash, the client that owns the last vector of `data` does not reuse that buffer
   // until the fence has closed (see arena/fence.hpp). A local read requires this flag and `caller_verifies`.
   // A local write requires this flag and `shared`.

@@ -58,6 +58,7 @@ transport::Command command_for(const Tracker& tracker, std::uint32_t nsid) noexc
   kv.opcode = opcode_of(request.op);
   kv.key = {request.key, request.key_bytes};
   if (request.op == IoOp::store) kv.options = request.store_options;
+  if (request.counts_as_read) kv.options = nvme::kExistAsRead;
   transport::Command command;
   if (request.op == IoOp::store || request.op == IoOp::retrieve || request.op == IoOp::list) {
     kv.size = tracker.bytes;

@@ -76,6 +76,7 @@ class NvmeCard : public std::enable_shared_from_this<NvmeCard> {
 
   std::atomic<std::uint64_t> serving{0};  // bit w: worker w has a connected queue
   std::atomic<std::uint32_t> max_value_bytes{0};
+  std::atomic<bool> is_software{false};
   std::atomic<std::uint64_t> capacity_bytes{0};
   std::atomic<std::uint64_t> used_bytes{0};
   // 0 if the card has reported no eviction since it last became live.

@@ -148,7 +148,7 @@ class NvmeCardSet final : public CardSet {
     if (card == nullptr) return {};
     return {card->capacity_bytes.load(std::memory_order_relaxed),
             card->health.slowness(card->workers[worker]->now()),
-            card->serving.load(std::memory_order_relaxed)};
+            card->serving.load(std::memory_order_relaxed), card->is_software.load(std::memory_order_relaxed)};
   }
 
   [[nodiscard]] std::vector<CardSnapshot> status() const override {

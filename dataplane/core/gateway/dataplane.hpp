@@ -100,6 +100,10 @@ class Dataplane {
   // Replaces the namespace secrets, and closes the sessions whose secret was changed or removed. Throws
   // std::runtime_error if a worker does not respond.
   void set_secrets(Secrets secrets);
+  // See memory::Tier::set_capacity(). Does nothing without Limits::has_memory_tier.
+  void set_memory_tier_size(std::uint64_t bytes) const {
+    if (shared_.memory_tier != nullptr) shared_.memory_tier->set_capacity(bytes);
+  }
   // Sets the secret for new connections to cards. Existing connections stay open.
   void set_dhchap_secret(std::string secret) { config_.dhchap_secret.set(std::move(secret)); }
   // Returns how long a worker has left the previous heartbeat unanswered. If all workers have answered, sends

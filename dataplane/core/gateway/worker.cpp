@@ -6,6 +6,7 @@
 #include <utility>
 
 #include "base/events.hpp"
+#include "gateway/io/memory_fill.hpp"
 #include "gateway/io/split_batch.hpp"
 
 namespace akv::gateway {
@@ -21,11 +22,13 @@ Worker::Worker(std::size_t index, SharedState& shared)
                          .hints = shared.hints,
                          .write_counters = shared.write_counters,
                          .pending_copies = shared.pending_copies,
+                         .memory = shared.memory_tier.get(),
                          .refresher = refresher_,
                          .background_lookups = background_lookups_,
                          .late_cards = late_cards_},
       copier_(placement_context_, *shared.inline_memory, shared.prefix_copies),
-      router_(placement_context_, copier_),
+      router_(placement_context_, copier_, read_copier_),
+      memory_channel_(reactor_, shared.memory_tier.get(), *this),
       destroy_closed_(reactor_, [this] { closed_.clear(); }) {
   reactor_.export_busy_time(counters_.cell(Counter::busy_ns));
 }
@@ -104,7 +107,8 @@ void Worker::remove_unused_channels() {
 }
 
 bool Worker::idle() const noexcept {
-  return std::ranges::all_of(channels_, [](const auto& item) { return item.second->idle(); });
+  return memory_channel_.idle() &&
+         std::ranges::all_of(channels_, [](const auto& item) { return item.second->idle(); });
 }
 
 bool Worker::is_connected(std::string_view serial) noexcept {
@@ -124,6 +128,7 @@ UsableCards Worker::usable_cards() {
     usable.mask |= mask_of(slot);
     const card::CardCondition condition = cards_->condition(index_, *serial);
     usable.capacities[slot] = condition.capacity_bytes;
+    if (condition.is_software) usable.software |= mask_of(slot);
     if (condition.slow.any) usable.slow |= mask_of(slot);
     if (condition.slow.lookups) usable.slow_lookups |= mask_of(slot);
     if (condition.slow.progressing) usable.progressing |= mask_of(slot);
@@ -177,6 +182,27 @@ void Worker::submit_to(std::size_t worker, const std::string& serial, const std:
   run_on(worker, [executor = workers_[worker], serial, batch] { executor->execute(serial, batch); });
 }
 
+// A large batch is spread over all workers, because a copy is limited by one core.
+void Worker::submit_to_memory(const std::shared_ptr<Batch>& batch) {
+  const SplitLimits limits{.workers = static_cast<std::uint32_t>(workers_.size()),
+                           .window = shared_.limits.card_bytes};
+  const auto submit_sub_batch = [this](const auto& sub_batch) {
+    memory_worker_ = (memory_worker_ + 1) % workers_.size();
+    submit_to_memory_on(memory_worker_, sub_batch);
+  };
+  if (SplitBatch::is_large(*batch) && SplitBatch::start(batch, limits, submit_sub_batch)) return;
+  submit_to_memory_on(index_, batch);
+}
+
+void Worker::submit_to_memory_on(std::size_t worker, const std::shared_ptr<Batch>& batch) {
+  batch->home_worker = index_;
+  batch->executing_worker = worker;
+  run_on(worker, [executor = workers_[worker], batch] {
+    executor->begin_batch(*batch);
+    executor->memory_channel_.submit(batch);
+  });
+}
+
 void Worker::execute(const std::string& serial, const std::shared_ptr<Batch>& batch) {
   auto& channel = channels_[serial];
   if (channel == nullptr) {
@@ -188,12 +214,16 @@ void Worker::execute(const std::string& serial, const std::shared_ptr<Batch>& ba
                                  .write_counters = shared_.write_counters};
     channel = std::make_unique<CardChannel>(context, serial);
   }
-  // Turn adaptive polling off while sub-batches run. Polling does not speed up a pipelined transfer, and
-  // would use a whole core on every worker.
-  if (batch->is_sub_batch() && ++executing_sub_batches_ == 1 && poll_mode_ == PollMode::adaptive)
-    reactor_.set_poll_mode(PollMode::sleep);
+  begin_batch(*batch);
   channel->submit(batch);
   arm_tick();
+}
+
+// Turns adaptive polling off while sub-batches run. Polling does not speed up a pipelined transfer, and would
+// use a whole core on every worker.
+void Worker::begin_batch(const Batch& batch) {
+  if (batch.is_sub_batch() && ++executing_sub_batches_ == 1 && poll_mode_ == PollMode::adaptive)
+    reactor_.set_poll_mode(PollMode::sleep);
 }
 
 void Worker::cancel(const std::shared_ptr<Batch>& batch, Outcome reason) {
@@ -203,6 +233,7 @@ void Worker::cancel(const std::shared_ptr<Batch>& batch, Outcome reason) {
   if (const auto split = batch->split.lock())
     return split->cancel(reason, [this, reason](const auto& sub_batch) { cancel(sub_batch, reason); });
   run_on(batch->executing_worker, [batch, reason] {
+    batch->cancelled = true;
     if (batch->channel != nullptr) batch->channel->cancel(batch, reason);
   });
 }
@@ -216,7 +247,12 @@ void Worker::batch_released(const std::shared_ptr<Batch>& batch) noexcept {
   run_on(batch->home_worker, [batch] { batch->report_released(); });
 }
 
-void Worker::copy_read(const Batch& batch, const BatchEntry& entry) noexcept {
+void Worker::value_read(const Batch& batch, const BatchEntry& entry) noexcept {
+  if (entry.fill) {
+    if (!entry.fill->is_captured()) counters_.add(Counter::memory_fills_skipped);
+    entry.fill->publish(entry.link);
+  }
+  if (!entry.copy) return;
   run_on(batch.home_worker, [home = workers_[batch.home_worker],
                              value = ReadCopier::Value{batch.keyspace, entry.key, entry.link, entry.copy,
                                                        reactor_.now()}] { home->read_copier_.add(value); });

@@ -13,6 +13,7 @@
 #include "base/reactor.hpp"
 #include "card/card_set.hpp"
 #include "gateway/io/card_channel.hpp"
+#include "gateway/io/memory_channel.hpp"
 #include "gateway/io/put_order.hpp"
 #include "gateway/placement/prefix_refresher.hpp"
 #include "gateway/placement/read_copier.hpp"
@@ -51,11 +52,12 @@ class Worker final : private SessionHost, private Dispatcher, private BatchSink 
   [[nodiscard]] std::uint32_t num_dbs() const noexcept override { return routing_->num_dbs; }
   [[nodiscard]] UsableCards usable_cards() override;
   void submit(const std::string& serial, const std::shared_ptr<Batch>& batch) override;
+  void submit_to_memory(const std::shared_ptr<Batch>& batch) override;
   void cancel(const std::shared_ptr<Batch>& batch, Outcome reason) override;
   void count_prompt_hits(const std::string& serial, std::uint64_t blocks) noexcept override;
   void batch_finished(const std::shared_ptr<Batch>& batch) noexcept override;
   void batch_released(const std::shared_ptr<Batch>& batch) noexcept override;
-  void copy_read(const Batch& batch, const BatchEntry& entry) noexcept override;
+  void value_read(const Batch& batch, const BatchEntry& entry) noexcept override;
 
   // Runs `task` on the given worker's thread. If `worker` is this worker, the task runs immediately.
   template <typename Function>
@@ -64,7 +66,9 @@ class Worker final : private SessionHost, private Dispatcher, private BatchSink 
   void start(const std::string& serial, const std::shared_ptr<Batch>& batch);
   [[nodiscard]] bool spread(const std::string& serial, const std::shared_ptr<Batch>& batch);
   void submit_to(std::size_t worker, const std::string& serial, const std::shared_ptr<Batch>& batch);
+  void submit_to_memory_on(std::size_t worker, const std::shared_ptr<Batch>& batch);
   void execute(const std::string& serial, const std::shared_ptr<Batch>& batch);
+  void begin_batch(const Batch& batch);
   void remove_unused_channels();
   void tick();
   void arm_tick();
@@ -77,6 +81,8 @@ class Worker final : private SessionHost, private Dispatcher, private BatchSink 
   std::vector<Worker*> workers_;
   PollMode poll_mode_{PollMode::sleep};
   std::size_t sub_batch_worker_{index_};  // the worker to which the latest sub-batch was sent
+  std::size_t memory_worker_{
+      index_};  // likewise for the memory tier, so that a PUT's two batches each rotate
   std::size_t executing_sub_batches_{0};
   PutOrder put_order_{std::bind_front(&Worker::start, this)};
   std::shared_ptr<const Routing> routing_{std::make_shared<Routing>()};
@@ -88,6 +94,7 @@ class Worker final : private SessionHost, private Dispatcher, private BatchSink 
   ReadCopier read_copier_{placement_context_, shared_.prefix_copies};
   Router router_;
   std::map<std::string, std::unique_ptr<CardChannel>, std::less<>> channels_;  // by serial
+  MemoryChannel memory_channel_;
   std::vector<std::unique_ptr<Session>> sessions_;
   std::vector<std::unique_ptr<Session>> closed_;
   DeferredTask destroy_closed_;

@@ -1,4 +1,4 @@
-// A software card's vendor-specific extensions of Retrieve and Store (docs/design/local-io.md).
+// A software card's vendor-specific extensions of the KV commands (docs/design/local-io.md).
 #pragma once
 
 #include <array>
@@ -17,6 +17,9 @@ inline constexpr std::uint8_t kRetrievePlace = 0x80;      // the card may answer
 // the drives. DW0 and DW1 contain a RecordPlace. After reading, the host must send one ReturnedPart for each
 // drive that stores a part of the record.
 inline constexpr Status kKvValueLent = 0x7C0;
+
+// Exist option. The card's eviction policy counts the command as a read of the value, and not as a lookup.
+inline constexpr std::uint8_t kExistAsRead = 0x80;
 
 // Store option. The command transfers no data, and the card copies the value from the ValueSource that the
 // host has sent just before the command. The nth such command on a queue belongs to the nth ValueSource.

@@ -93,6 +93,7 @@ DataplaneConfig to_config(const Settings& settings) {
   settings.read("thread_pool_size", config.workers);
   settings.read("busy_poll", config.busy_poll);
   settings.read("allow_plain_tcp", config.allow_plain_tcp);
+  settings.read("shared_storage", config.limits.shares_cards);
   settings.read("io_timeout_ms", config.limits.io_timeout);
   settings.read("io_timeout_strikes", config.io_timeout_strikes);
   settings.read("lookup_timeout_ms", config.limits.lookup_timeout);
@@ -107,6 +108,7 @@ DataplaneConfig to_config(const Settings& settings) {
   settings.read("page_table_memory_size", config.limits.page_table_bytes);
   settings.read("heap_memory_size", config.process_memory.heap_bytes);
   settings.read("socket_memory_size", config.process_memory.socket_bytes);
+  settings.read("memory_tier", config.limits.has_memory_tier);
   config.limits.gateway_seed = std::random_device{}();
   settings.read("worker_cores", config.cores);
   config.dhchap_secret.set(settings.get<std::string>("dhchap_secret"));
@@ -310,6 +312,7 @@ void bind_dataplane(nb::module_& module) {
       .def("incompatible_clients", &Dataplane::incompatible_clients)
       .def("set_secrets", &set_secrets, "secrets"_a)
       .def("set_dhchap_secret", &Dataplane::set_dhchap_secret, "secret"_a)
+      .def("set_memory_tier_size", &Dataplane::set_memory_tier_size, "size"_a)
       .def("erase_some", &Dataplane::erase_some, "serial"_a, nb::call_guard<nb::gil_scoped_release>())
       .def("heartbeat", &heartbeat)
       .def("stop", &stop, "timeout_ms"_a);

@@ -3,8 +3,8 @@
 #include <memory>
 #include <set>
 
+#include "eviction/eviction_policy.hpp"
 #include "softcard/fixtures.hpp"
-#include "softcard/store/eviction_policy.hpp"
 #include "softcard/store/memory_store.hpp"
 
 namespace akv::softcard::test {

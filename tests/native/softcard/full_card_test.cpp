@@ -60,7 +60,7 @@ class FullCard : public FileModes {
   void store_until(const std::function<bool()>& condition) {
     for (; !condition(); ++stored_) {
       for (unsigned hot = 0; hot < stored_; hot += kHotInterval)
-        static_cast<void>(store_->touch(key(hot)));
+        static_cast<void>(store_->touch(key(hot), EvictionPolicy::Use::lookup));
       ASSERT_EQ(put(stored_, stored_), nvme::kSuccess) << stored_;
     }
   }

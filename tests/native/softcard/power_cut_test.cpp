@@ -239,7 +239,7 @@ class PowerCuts : public FileModes {
     for (auto count = 1 + rng_() % 4; count > 0; --count) {
       const Version version = rng_() % 8 == 0 ? std::nullopt : Version(static_cast<unsigned>(rng_()));
       start_change(store, drives, pick_key_to_change(store), version);
-      static_cast<void>(store.touch(key(pick_key())));
+      static_cast<void>(store.touch(key(pick_key()), EvictionPolicy::Use::lookup));
     }
     if (rng_() % 8 == 0) return store.drain();
     store.poll();

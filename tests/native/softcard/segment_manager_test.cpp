@@ -99,7 +99,7 @@ class Amplification : public testing::TestWithParam<std::pair<std::uint32_t, std
     TableEntry record{.value_bytes = kValueBytes, .key_length = 8};
     store_le(record.key.data(), block);
     std::memcpy(record.lineage.parent.data(), &parent, sizeof(ShortKey));
-    if (index.touch(record.kv_key())) return true;
+    if (index.touch(record.kv_key(), EvictionPolicy::Use::lookup)) return true;
     while (tables[segments.active().index].size() == GetParam().second) {
       segments.activate({segments.next_free().value(), segments.active().sequence + 1});
       if (!segments.next_free()) reclaim();

@@ -19,10 +19,12 @@
 #include "kv/envelope.hpp"
 #include "kv/fragments.hpp"
 #include "kv/keys.hpp"
+#include "memory/value.hpp"
 
 namespace akv::gateway {
 
 class CardChannel;
+class MemoryFill;
 class SplitBatch;
 class ValueCopy;
 
@@ -79,11 +81,16 @@ struct Entry {
   bool headroom{false};                       // the envelope may be placed just before `buffer`
   bool duplicate{false};                      // PUT: the card already had the value
   bool late{false};                           // finished while a card may still access `buffer`
-  std::uint8_t source_slot{0};                // GET: the slot of the card that returned the value
+  std::uint8_t source_slot{0};  // GET: the slot of the card that returned the value, or kMemorySlot
 
   [[nodiscard]] bool resolved() const noexcept { return outcome != Outcome::pending; }
   [[nodiscard]] bool memory_lost() const noexcept { return region != nullptr && region->broken(); }
   [[nodiscard]] bool lease_revoked() const noexcept { return region != nullptr && region->lease().revoked(); }
+  // Returns true if the bytes read from the buffer so far are valid: the client is still connected, and has
+  // not truncated its memory.
+  [[nodiscard]] bool confirm_source() const {
+    return region == nullptr || (!memory_lost() && region->lease().confirm());
+  }
 };
 
 // Returns the one-byte value that all markers share, which must not be modified. A marker is a key whose
@@ -135,6 +142,8 @@ struct BatchEntry : Entry {
   std::shared_ptr<HeapBuffer> ciphertext;
   // GET: receives the value for a local card. PUT: owns `buffer`, which is stored as it was read.
   std::shared_ptr<ValueCopy> copy;
+  std::shared_ptr<MemoryFill> fill;                // receives the value for the memory tier
+  std::shared_ptr<const memory::Value> in_memory;  // the source of a GET from the memory tier
 };
 
 // A batch is created on one worker, its home worker, and executed on a worker that has a queue to the card.
@@ -166,6 +175,7 @@ struct Batch : std::enable_shared_from_this<Batch> {
   std::uint64_t session_id{0};  // for fair scheduling; 0 for background work
   bool markers{false};          // a PUT of one-byte values, which is scheduled like a lookup
   bool long_lookup{false};      // part of a lookup that needs many rounds; see TransferPause
+  bool counts_as_read{false};   // an EXISTS that only refreshes the values on a software card
   std::vector<BatchEntry> entries;
   bool late{false};  // finished while a card may still access an entry's buffer
   std::size_t home_worker{0};

@@ -208,7 +208,6 @@ void CardChannel::submit(std::shared_ptr<Batch> batch) {
 }
 
 void CardChannel::cancel(const std::shared_ptr<Batch>& batch, Outcome reason) {
-  batch->cancelled = true;
   // Compute the checksums before the client gets its reply. If the client then overwrites a buffer that a
   // card is reading, the stored value fails verification, and is a miss instead of a wrong block.
   if (batch->op == Op::put) {
@@ -338,9 +337,10 @@ void CardChannel::on_completed(Command& command, const card::IoResult& result) n
     const GetStep step = command.entry().get_step;
     const Outcome outcome = complete(command, result);
     if (outcome != Outcome::pending) completions_.resolve(command.target, outcome);
-    if (batch.op == Op::get && command.entry().copy && outcome != Outcome::pending) {
-      if (outcome == Outcome::ok) context_.sink.copy_read(batch, command.entry());
+    if (batch.op == Op::get && outcome != Outcome::pending) {
+      if (outcome == Outcome::ok) context_.sink.value_read(batch, command.entry());
       command.entry().copy.reset();
+      command.entry().fill.reset();
     }
     if (card::IoQueue* const queue = card_queue()) report_verification(*queue, command, result, step);
     if (!batch.fragmented.empty() || !batch.retries.empty()) schedule(command.target.batch);

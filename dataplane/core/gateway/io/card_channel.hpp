@@ -24,8 +24,8 @@ class BatchSink {
   virtual void batch_finished(const std::shared_ptr<Batch>& batch) noexcept = 0;
   // Called after batch_finished() if Batch::late is set, once no command can access the batch's buffers.
   virtual void batch_released(const std::shared_ptr<Batch>& batch) noexcept = 0;
-  // Called when a GET has verified an entry that has BatchEntry::copy, without waiting for the batch.
-  virtual void copy_read(const Batch& batch, const BatchEntry& entry) noexcept = 0;
+  // Called when a GET has verified an entry, without waiting for the batch.
+  virtual void value_read(const Batch& batch, const BatchEntry& entry) noexcept = 0;
 
  protected:
   ~BatchSink() = default;
@@ -50,7 +50,8 @@ class CardChannel {
 
   // Queues a batch with at least one entry.
   void submit(std::shared_ptr<Batch> batch);
-  // Finishes a batch without waiting for the card. Unresolved entries fail with `reason`.
+  // Finishes a batch with Batch::cancelled without waiting for the card. Unresolved entries fail with
+  // `reason`.
   void cancel(const std::shared_ptr<Batch>& batch, Outcome reason);
   // Submits commands and reports finished batches. Call it periodically while !idle(), because the channel is
   // not notified when the card's queue changes or heap memory becomes free.

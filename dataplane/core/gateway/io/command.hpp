@@ -59,6 +59,7 @@ class Command : public card::IoRequest {
     data = {};
     store_options = 0;
     caller_verifies = false;
+    counts_as_read = target.batch->counts_as_read;
     fenced = entry().region != nullptr && entry().region->lease().fenced();
     shared.reset();
     key = card_key(fragment);

@@ -3,6 +3,7 @@
 #include <memory>
 
 #include "gateway/io/command.hpp"
+#include "gateway/io/memory_fill.hpp"
 #include "gateway/io/value_copy.hpp"
 #include "nvme/local_io.hpp"
 #include "nvme/status.hpp"
@@ -40,10 +41,23 @@ Outcome open_payload(Command& command, const kv::ValueCipher& cipher, const kv::
   return damaged ? reject(command, kv::Mismatch::payload_crc) : reject_forgery(command, value.size());
 }
 
+// Copies the value out of the client's buffer, for the memory tier and for a local card.
+void capture_copies(const Command& command, const kv::Envelope& first) {
+  const BatchEntry& entry = command.entry();
+  const std::span<const std::byte> value = entry.buffer.first(first.total_length);
+  if (entry.fill) entry.fill->capture(first, value);
+  if (!entry.copy) return;
+  if (entry.fill && entry.fill->is_captured()) {
+    entry.copy->leave_in_memory(command.keyspace(), first.total_length);
+  } else {
+    entry.copy->capture(command.keyspace(), first, value);
+  }
+}
+
 // Checks the value's CRC, or authenticates the value if the namespace has a secret. Requires the whole value.
 Outcome verify_payload(Command& command, const kv::Envelope& first) {
   BatchEntry& entry = command.entry();
-  if (entry.copy) entry.copy->capture(command.keyspace(), first, entry.buffer.first(first.total_length));
+  capture_copies(command, first);
   if (const auto& cipher = command.keyspace().cipher) return open_payload(command, *cipher, first);
   RunningChecksum checksum =
       command.checksum.value_or(RunningChecksum{entry.buffer.first(first.total_length)});

@@ -23,12 +23,6 @@ bool allocate_ciphertext(const Command& command) {
   return entry.ciphertext != nullptr;
 }
 
-// Returns true if the bytes read from the buffer so far are valid: the client is still connected, and has not
-// truncated its memory.
-bool confirm_source(const Entry& entry) {
-  return entry.region == nullptr || (!entry.memory_lost() && entry.region->lease().confirm());
-}
-
 Outcome seal_failure(const Entry& entry) {
   return entry.lease_revoked() ? Outcome::cancelled : Outcome::memory_lost;
 }
@@ -50,7 +44,7 @@ std::optional<kv::Envelope> first_envelope(const Command& command, std::uint16_t
   const std::uint32_t crc = crc32c(command.value());
   // Check the client after computing the checksum, because the client may die during the computation. If the
   // buffer changes after this check, the stored value fails verification.
-  if (!confirm_source(entry)) return std::nullopt;
+  if (!entry.confirm_source()) return std::nullopt;
   return kv::Envelope{.key = *key,
                       .namespace_id = command.keyspace().namespace_id,
                       .fragment_index = 0,
@@ -125,7 +119,7 @@ Outcome complete_compare(Command& command, Outcome result, std::uint32_t value_s
                     describes_value(command, stored);
   // Check the client before overwriting the stored value. A difference can also mean that the client has died
   // and its memory was reused.
-  if (!same) return confirm_source(entry) ? continue_with(command, PutStep::store) : seal_failure(entry);
+  if (!same) return entry.confirm_source() ? continue_with(command, PutStep::store) : seal_failure(entry);
   if (stored.fragment_count == 1) return accept_duplicate(entry);
   entry.put_step = PutStep::check_fragments;
   entry.fragments = std::make_unique<Fragments>(stored);
@@ -203,7 +197,7 @@ std::optional<std::uint32_t> payload_crc(const Command& command) noexcept {
   if (kv::decode(command.envelope, envelope) != kv::Mismatch::none) return std::nullopt;
   if (envelope.fragment_count == 1) return envelope.value_crc;
   const std::uint32_t crc = crc32c(command.payload());
-  return confirm_source(command.entry()) ? std::optional(crc) : std::nullopt;
+  return command.entry().confirm_source() ? std::optional(crc) : std::nullopt;
 }
 
 Outcome complete_put(Command& command, Outcome result, const card::IoResult& details) {

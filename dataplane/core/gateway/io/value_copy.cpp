@@ -53,28 +53,50 @@ ValueCopy::~ValueCopy() {
 
 void ValueCopy::capture(const Keyspace& keyspace, const kv::Envelope& first,
                         std::span<const std::byte> value) {
-  release();  // A GET reads a value again if the first read fails verification.
-  state_ = reserve(keyspace, first.total_length);
+  const std::uint32_t size = first.total_length;
+  state_ = reserve(State::captured, [&] {
+    const bool fits = pending_.heap_.used() + size <= pending_.heap_.limit() / 2;
+    return fits && keyspace.admit_copy(size) && allocate(keyspace, size);
+  });
   if (state_ != State::captured) return;
   envelope_ = first;
   populate(bytes());
   std::ranges::copy(value, bytes().begin());
 }
 
-ValueCopy::State ValueCopy::reserve(const Keyspace& keyspace, std::uint32_t bytes) {
+void ValueCopy::leave_in_memory(const Keyspace& keyspace, std::uint32_t bytes) {
+  state_ = reserve(State::in_memory, [&] { return keyspace.admit_copy(bytes); });
+}
+
+void ValueCopy::leave_in_memory() {
+  state_ = reserve(State::in_memory, [] { return true; });
+}
+
+bool ValueCopy::load(const Keyspace& keyspace, const memory::Value& value) {
+  if (!allocate(keyspace, value.envelope.total_length)) return false;
+  populate(bytes());
+  if (!value.read(bytes())) return false;
+  envelope_ = value.envelope;
+  state_ = State::captured;
+  return true;
+}
+
+ValueCopy::State ValueCopy::reserve(State reserved, const std::function<bool()>& admit) {
+  release();  // A GET reads a value again if the first read fails verification.
   const std::lock_guard lock(pending_.mutex_);
   if (pending_.hashes_.contains(hash_)) return State::duplicate;
-  const bool fits = pending_.heap_.used() + bytes <= pending_.heap_.limit() / 2;
-  if (!fits || pending_.hashes_.size() == kMaxPendingCopies || !keyspace.admit_copy(bytes))
-    return State::shed;
-  buffer_ = HeapBuffer::make(*keyspace.heap, bytes);
-  if (buffer_ == nullptr) return State::shed;
+  if (pending_.hashes_.size() == kMaxPendingCopies || !admit()) return State::shed;
   pending_.hashes_.insert(hash_);
-  return State::captured;
+  return reserved;
+}
+
+bool ValueCopy::allocate(const Keyspace& keyspace, std::uint32_t bytes) {
+  buffer_ = HeapBuffer::make(*keyspace.heap, bytes);
+  return buffer_ != nullptr;
 }
 
 void ValueCopy::release() {
-  if (buffer_ == nullptr) return;
+  if (!is_pending()) return;
   buffer_.reset();
   const std::lock_guard lock(pending_.mutex_);
   pending_.hashes_.erase(hash_);

@@ -1,9 +1,11 @@
-// The gateway's private copy of a value that a GET reads from another server, on its way to a local card.
+// The gateway's private copy of a value on its way to a card: a value that a GET reads from another server,
+// or one that a PUT gives only to the memory tier.
 #pragma once
 
 #include <atomic>
 #include <cstddef>
 #include <cstdint>
+#include <functional>
 #include <memory>
 #include <mutex>
 #include <optional>
@@ -52,8 +54,9 @@ class ValueCopy {
  public:
   enum class State : std::uint8_t {
     shed,       // no bytes were captured, for lack of memory or because of the write rate limit
-    duplicate,  // another GET's copy of the value is pending
+    duplicate,  // another copy of the value is pending
     captured,
+    in_memory,  // the value waits in the memory tier, until load()
   };
 
   // `hash` is the key's placement_hash(), and `target` is the serial of the card that gets the copy.
@@ -65,6 +68,13 @@ class ValueCopy {
   // Copies the value out of the client's buffer, before it is decrypted. `first` is the envelope of fragment
   // 0.
   void capture(const Keyspace& keyspace, const kv::Envelope& first, std::span<const std::byte> value);
+  // Like capture(), for a value of `bytes` that enters the memory tier, and therefore needs no heap yet.
+  void leave_in_memory(const Keyspace& keyspace, std::uint32_t bytes);
+  // Like leave_in_memory(), for a value that has already been charged to the write rate limit.
+  void leave_in_memory();
+  // Changes from State::in_memory to State::captured. Returns false if `value` is damaged or the heap is
+  // full.
+  [[nodiscard]] bool load(const Keyspace& keyspace, const memory::Value& value);
   // Verifies the checksum of the captured bytes. The check fails if the client wrote to its buffer during
   // the GET.
   [[nodiscard]] bool is_intact() const;
@@ -72,6 +82,9 @@ class ValueCopy {
   [[nodiscard]] bool is_deleted() const noexcept;
 
   [[nodiscard]] State state() const noexcept { return state_; }
+  [[nodiscard]] bool is_pending() const noexcept {
+    return state_ == State::captured || state_ == State::in_memory;
+  }
   [[nodiscard]] const std::string& target() const noexcept { return target_; }
   // Grows in the order in which the reads were submitted, which is the order of the prompt.
   [[nodiscard]] std::uint64_t sequence() const noexcept { return sequence_; }
@@ -80,7 +93,9 @@ class ValueCopy {
   [[nodiscard]] std::span<std::byte> bytes() const noexcept { return buffer_->bytes(); }
 
  private:
-  [[nodiscard]] State reserve(const Keyspace& keyspace, std::uint32_t bytes);
+  // Adds the value to the pending copies, and returns `reserved`, unless `admit` returns false.
+  [[nodiscard]] State reserve(State reserved, const std::function<bool()>& admit);
+  [[nodiscard]] bool allocate(const Keyspace& keyspace, std::uint32_t bytes);
   void release();
 
   PendingCopies& pending_;

@@ -18,6 +18,7 @@
 #include "gateway/placement/policy.hpp"
 #include "gateway/protocol/counters.hpp"
 #include "gateway/protocol/limits.hpp"
+#include "memory/tier.hpp"
 
 namespace akv::gateway {
 
@@ -28,6 +29,7 @@ struct UsableCards {
   std::shared_ptr<const Routing> routing;
   SlotMask mask{0};
   Capacities capacities{};
+  SlotMask software{0};
   // card::Slowness defines these four conditions.
   SlotMask slow{0};
   SlotMask slow_lookups{0};
@@ -69,6 +71,7 @@ class Dispatcher {
  public:
   [[nodiscard]] virtual UsableCards usable_cards() = 0;
   virtual void submit(const std::string& serial, const std::shared_ptr<Batch>& batch) = 0;
+  virtual void submit_to_memory(const std::shared_ptr<Batch>& batch) = 0;
   // Makes the batch finish without waiting for its card.
   virtual void cancel(const std::shared_ptr<Batch>& batch, Outcome reason) = 0;
   // Counts the blocks that the lookup of a prompt found on a card.
@@ -87,6 +90,7 @@ struct PlacementContext {
   LocationHints& hints;
   WriteCounters& write_counters;
   PendingCopies& pending_copies;
+  memory::Tier* memory;  // null if the gateway has no memory tier
   PrefixRefresher& refresher;
   std::size_t& background_lookups;  // number of background lookups in flight
   SlotMask& late_cards;             // cards whose latest background lookup exceeded the lookup timeout

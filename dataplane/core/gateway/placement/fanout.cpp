@@ -43,6 +43,7 @@ void Fanout::abort(Outcome reason) {
   if (aborted()) return;
   abort_reason_ = reason;
   cancel(pending_cards_, reason);
+  if (const auto batch = running_round_[kMemorySlot].lock()) context_.dispatcher.cancel(batch, reason);
   if (waiter_ && awaited_ == Event::wake_up) wake();
 }
 
@@ -70,17 +71,25 @@ void Fanout::submit() {
     // A lookup uses the first card that reports the key. Each gateway queries the cards in a different order,
     // which spreads reads over the copies of a block.
     const auto slot = static_cast<Slot>((i ^ context_.limits.gateway_seed) % kSlots);
-    const auto batch = std::exchange(next_round_[slot], nullptr);
-    if (batch == nullptr || aborted()) continue;
-    batch->on_finished = [self = shared_from_this(), slot](const Batch& done) {
-      self->batch_finished(slot, done);
-    };
-    batch->on_released = [self = shared_from_this()] { self->batch_released(); };
-    running_round_[slot] = batch;
+    const auto batch = begin_batch(slot);
+    if (batch == nullptr) continue;
     pending_cards_ |= mask_of(slot);
-    ++running_batches_;
     context_.dispatcher.submit(cards_.serial(slot), batch);
   }
+  // The tier comes last, so that its copies overlap with the cards' work.
+  if (const auto batch = begin_batch(kMemorySlot)) context_.dispatcher.submit_to_memory(batch);
+}
+
+std::shared_ptr<Batch> Fanout::begin_batch(Slot slot) {
+  auto batch = std::exchange(next_round_[slot], nullptr);
+  if (batch == nullptr || aborted()) return nullptr;
+  batch->on_finished = [self = shared_from_this(), slot](const Batch& done) {
+    self->batch_finished(slot, done);
+  };
+  batch->on_released = [self = shared_from_this()] { self->batch_released(); };
+  running_round_[slot] = batch;
+  ++running_batches_;
+  return batch;
 }
 
 Task<> Fanout::run_round() {
@@ -107,10 +116,12 @@ void Fanout::set_alarm(std::chrono::nanoseconds delay) {
 
 void Fanout::batch_finished(Slot slot, const Batch& batch) {
   running_round_[slot].reset();
-  pending_cards_ &= ~mask_of(slot);
+  if (slot != kMemorySlot) {
+    pending_cards_ &= ~mask_of(slot);
+    context_.refresher.observe(batch);
+  }
   if (batch.late) ++late_batches_;
   if (--running_batches_ == 0) context_.reactor.cancel(std::exchange(alarm_timer_, 0));
-  context_.refresher.observe(batch);
   result_ = CardResult{.slot = slot, .entries = batch.entries};
   resume(Event::result);
 }

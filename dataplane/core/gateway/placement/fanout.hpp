@@ -82,7 +82,7 @@ class Fanout : public std::enable_shared_from_this<Fanout> {
   [[nodiscard]] bool aborted() const noexcept { return abort_reason_.has_value(); }
   [[nodiscard]] std::optional<Outcome> abort_reason() const noexcept { return abort_reason_; }
 
-  // The next round's batch for a card. The caller adds at least one entry.
+  // The next round's batch for a card, or for kMemorySlot. The caller adds at least one entry.
   [[nodiscard]] Batch& batch_for(Slot slot, Op op);
   // Starts the round. The coroutine must await all results of the round before it waits for anything else.
   void submit();
@@ -121,10 +121,17 @@ class Fanout : public std::enable_shared_from_this<Fanout> {
   [[nodiscard]] std::uint64_t hash_of(const kv::EngineKey& key) const noexcept {
     return placement_hash(keyspace_->id, key);
   }
+  // See memory::Tier::find(). Requires a memory tier.
+  [[nodiscard]] std::shared_ptr<const memory::Value> find_in_memory(const kv::EngineKey& key,
+                                                                    memory::Tier::Use use) const {
+    return context_.memory->find(keyspace_->keys.value_key(key), use);
+  }
   // Returns an empty batch that belongs to no round.
   [[nodiscard]] std::shared_ptr<Batch> make_batch(Op op) const;
 
  private:
+  // Moves a batch from the next round to the running round. Returns null if there is nothing to submit.
+  [[nodiscard]] std::shared_ptr<Batch> begin_batch(Slot slot);
   void batch_finished(Slot slot, const Batch& batch);
   void batch_released();
   // Resumes the coroutine if it waits for `event`. The caller must hold a reference to this object.
@@ -136,8 +143,8 @@ class Fanout : public std::enable_shared_from_this<Fanout> {
   std::shared_ptr<const Keyspace> keyspace_;
   std::uint64_t session_id_;
 
-  std::array<std::shared_ptr<Batch>, kSlots> next_round_;
-  std::array<std::weak_ptr<Batch>, kSlots> running_round_;  // weak, because the batches own this object
+  std::array<std::shared_ptr<Batch>, kSlots + 1> next_round_;
+  std::array<std::weak_ptr<Batch>, kSlots + 1> running_round_;  // weak, because the batches own this object
   SlotMask pending_cards_{0};
   std::size_t running_batches_{0};
   std::size_t late_batches_{0};

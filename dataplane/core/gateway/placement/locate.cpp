@@ -41,7 +41,8 @@ void defer_slow_cards(const Fanout& fanout, Keys keys, Lookup& lookup, Patience 
   const SlotMask late =
       optional_peers(fanout, patience) & fanout.cards().congested & fanout.context().late_cards;
   const SlotMask slow = (fanout.cards().slow_lookups | late) & lookup.cards();
-  for (Slot slot = 0; slot < kSlots && slow != lookup.cards(); ++slot) {
+  const bool has_faster_source = slow != lookup.cards() || lookup.has_memory_hits();
+  for (Slot slot = 0; slot < kSlots && has_faster_source; ++slot) {
     if (contains(slow, slot)) lookup.defer(slot, patient ? keys.size() : hinted_keys(fanout, keys, slot));
   }
   const SlotMask congested =
@@ -98,8 +99,8 @@ Task<> run_lookup_round(Fanout& fanout, Keys keys, Lookup& lookup, SlotMask peer
   fanout.submit();
   const auto interval = round_timeout(fanout) / kLookupIntervals;
   int intervals_left = kLookupIntervals;
-  const bool has_other_cards = std::popcount(lookup.cards()) > 1;
-  if (fanout.busy() && has_other_cards) fanout.set_alarm(interval);
+  const bool has_other_sources = std::popcount(lookup.cards()) > 1 || lookup.has_memory_hits();
+  if (fanout.busy() && has_other_sources) fanout.set_alarm(interval);
 
   while (fanout.busy()) {
     const std::optional<CardResult> result = co_await fanout.next_result_or_alarm();

@@ -41,7 +41,15 @@ std::optional<Slot> Lookup::holder(std::size_t index) const noexcept {
 }
 
 std::size_t Lookup::prefix_length() const noexcept {
-  return static_cast<std::size_t>(std::ranges::find(keys_, SlotMask{0}, &KeyState::holders) - keys_.begin());
+  const auto is_missing = [](const KeyState& key) { return key.holders == 0 && !key.in_memory; };
+  return static_cast<std::size_t>(std::ranges::find_if(keys_, is_missing) - keys_.begin());
+}
+
+void Lookup::found_in_memory(std::size_t index) noexcept {
+  keys_[index].in_memory = true;
+  skip(index, cards_);
+  ++located_;
+  has_memory_hits_ = true;
 }
 
 SlotMask Lookup::to_query(std::size_t index) const noexcept {
@@ -73,6 +81,7 @@ SlotMask Lookup::likely_slow_holders(std::size_t index) const noexcept {
 std::vector<Lookup::Query> Lookup::next_round() {
   if (keys_.size() - located_ <= keys_.size() / kTailDivisor) deferred_ |= congested_;
   for (; position_ < keys_.size() && (to_query(position_) & ~deferred_) == 0; ++position_) {
+    if (keys_[position_].in_memory) continue;
     // Each round on a slow card is expensive, so query the maximum number of keys at once.
     if (const SlotMask slow = likely_slow_holders(position_)) return queries(slow, kMaxWindow);
     guess_ = holder(position_);

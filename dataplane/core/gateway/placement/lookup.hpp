@@ -36,6 +36,8 @@ class Lookup {
   void record(Query query, bool present) noexcept;
   // Marks the key as absent from `cards` without a query.
   void skip(std::size_t index, SlotMask cards) noexcept { keys_[index].queried |= cards; }
+  // Marks the key as present without a query. The key has no holder.
+  void found_in_memory(std::size_t index) noexcept;
   // Makes one of `cards` the holder() of every key that it has. These cards join every scan of another card.
   void prefer(SlotMask cards) noexcept { preferred_ = cards; }
   // Marks a card as slow. The card is then queried only for a key that no other card has, and only if the key
@@ -63,6 +65,8 @@ class Lookup {
   [[nodiscard]] SlotMask responsive() const noexcept { return responsive_; }
   [[nodiscard]] SlotMask failed() const noexcept { return failed_; }
   [[nodiscard]] SlotMask holders(std::size_t index) const noexcept { return keys_[index].holders; }
+  [[nodiscard]] bool is_in_memory(std::size_t index) const noexcept { return keys_[index].in_memory; }
+  [[nodiscard]] bool has_memory_hits() const noexcept { return has_memory_hits_; }
   // Returns the card that first reported the key as present, or nullopt if no card has. See also prefer().
   [[nodiscard]] std::optional<Slot> holder(std::size_t index) const noexcept;
   // Returns the cards that have answered for the key, or were passed to skip().
@@ -71,7 +75,7 @@ class Lookup {
   [[nodiscard]] bool all_answered(std::size_t index) const noexcept {
     return (cards_ & ~keys_[index].queried) == 0;
   }
-  // Number of leading keys that have a holder.
+  // Number of leading keys that have a holder or are in memory.
   [[nodiscard]] std::size_t prefix_length() const noexcept;
 
  private:
@@ -79,6 +83,7 @@ class Lookup {
     SlotMask queried{0};
     SlotMask holders{0};
     Slot first_holder{0};
+    bool in_memory{false};
   };
 
   [[nodiscard]] SlotMask to_query(std::size_t index) const noexcept;
@@ -93,6 +98,7 @@ class Lookup {
   SlotMask deferred_{0};
   SlotMask congested_{0};  // cards passed to defer_near_end() on which no key has been found yet
   std::size_t located_{0};
+  bool has_memory_hits_{false};
   std::array<std::size_t, kSlots> likely_keys_{};  // by slot; see defer()
   std::optional<Slot> guess_;
   std::vector<KeyState> keys_;

@@ -7,6 +7,7 @@
 
 #include "base/bytes.hpp"
 #include "base/crc32c.hpp"
+#include "gateway/protocol/wire.hpp"
 #include "kv/hashing.hpp"
 
 namespace akv::gateway {
@@ -41,7 +42,7 @@ std::uint64_t placement_hash(const KeyspaceId& keyspace, const kv::EngineKey& ke
 }
 
 std::uint32_t card_id(std::string_view serial) noexcept {
-  return std::max(1U, crc32c(std::as_bytes(std::span(serial))));
+  return std::clamp(crc32c(std::as_bytes(std::span(serial))), 1U, wire::kMemoryCard - 1);
 }
 
 Slot choose_card(std::uint64_t hash, SlotMask candidates, const Routing& routing,

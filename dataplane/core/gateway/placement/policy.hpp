@@ -21,6 +21,9 @@ inline constexpr std::size_t kSlots = 64;
 using Slot = std::uint8_t;
 using SlotMask = std::uint64_t;  // bit i stands for the card in slot i
 
+// Stands for the memory tier as the target of a batch or the source of a value. No SlotMask contains it.
+inline constexpr Slot kMemorySlot = kSlots;
+
 [[nodiscard]] constexpr SlotMask mask_of(Slot slot) noexcept {
   return SlotMask{1} << slot;
 }
@@ -45,7 +48,8 @@ using Capacities = std::array<std::uint64_t, kSlots>;
 // A fast hash of a key in its namespace. Every gateway computes the same value.
 [[nodiscard]] std::uint64_t placement_hash(const KeyspaceId& keyspace, const kv::EngineKey& key) noexcept;
 
-// Returns the id by which clients identify a card. The id is never 0, and is the same on every gateway.
+// Returns the id by which clients identify a card. The id is never 0 or wire::kMemoryCard, and is the same on
+// every gateway.
 [[nodiscard]] std::uint32_t card_id(std::string_view serial) noexcept;
 
 // Picks one of `candidates` (not empty) with a probability proportional to its capacity, by weighted

@@ -7,8 +7,10 @@ namespace akv::gateway {
 namespace {
 
 constexpr std::size_t kMaxKeysToRefresh = 16'384;
-// Batches are small, because a card may read a whole value to return its envelope.
+// A hardware card may ignore an Exist, so it gets a Retrieve of the envelope. Such batches are small, because
+// the card may read a whole value to return its envelope. A software card needs only an Exist.
 constexpr std::size_t kRetrievesPerBatch = 2;
+constexpr std::size_t kExistsPerBatch = 128;
 // A block is refreshed if it was not read or written for this long. A hardware card evicts an unused block
 // much later, because filling the card takes longer: 22 minutes for 4 TB at 3 GB/s.
 constexpr std::uint16_t kRefreshSeconds = 120;
@@ -28,26 +30,50 @@ void PrefixRefresher::observe(const Batch& batch) {
   }
 }
 
-void PrefixRefresher::refresh_prefix(const std::string& serial,
+void PrefixRefresher::refresh_prefix(const UsableCards& cards, Slot slot,
                                      const std::shared_ptr<const Keyspace>& keyspace,
                                      std::span<const kv::EngineKey> prefix) {
   // Refresh the last block first, so that an LRU card keeps the start of the prefix longest.
   for (std::size_t i = prefix.size(); i-- > 0;) {
-    const std::uint64_t hash = placement_hash(keyspace->id, prefix[i]);
-    const Transfer now = transfer_now(hash);
-    Transfer& last = transfers_[hash % kTransferCells];
-    if (last.tag == now.tag && static_cast<std::uint16_t>(now.second - last.second) < kRefreshSeconds)
-      continue;
-    if (!push(queue_for(serial, keyspace), prefix[i], hash)) return;
-    last = now;
+    if (!push_if_due(cards, slot, keyspace, prefix[i])) return;
   }
 }
 
-PrefixRefresher::Queue& PrefixRefresher::queue_for(const std::string& serial,
+// A key without a hint is probably on the card of the key that follows it.
+void PrefixRefresher::refresh_memory_hits(const UsableCards& cards,
+                                          const std::shared_ptr<const Keyspace>& keyspace,
+                                          std::span<const kv::EngineKey> keys) {
+  std::optional<Slot> slot = cards.only_card();
+  for (std::size_t i = keys.size(); i-- > 0;) {
+    const std::uint64_t hash = placement_hash(keyspace->id, keys[i]);
+    if (const auto hinted = context_.hints.find(hash, cards.mask)) slot = hinted;
+    if (!slot) continue;
+    if (contains(cards.software, *slot)) {
+      push(queue_for(cards, *slot, keyspace), keys[i], hash);
+    } else {
+      push_if_due(cards, *slot, keyspace, keys[i]);
+    }
+  }
+}
+
+bool PrefixRefresher::push_if_due(const UsableCards& cards, Slot slot,
+                                  const std::shared_ptr<const Keyspace>& keyspace, const kv::EngineKey& key) {
+  const std::uint64_t hash = placement_hash(keyspace->id, key);
+  const Transfer now = transfer_now(hash);
+  Transfer& last = transfers_[hash % kTransferCells];
+  if (last.tag == now.tag && static_cast<std::uint16_t>(now.second - last.second) < kRefreshSeconds)
+    return true;
+  if (!push(queue_for(cards, slot, keyspace), key, hash)) return false;
+  last = now;
+  return true;
+}
+
+PrefixRefresher::Queue& PrefixRefresher::queue_for(const UsableCards& cards, Slot slot,
                                                    const std::shared_ptr<const Keyspace>& keyspace) {
-  const auto position = queues_.try_emplace({serial, keyspace->id}).first;
+  const auto position = queues_.try_emplace({cards.serial(slot), keyspace->id}).first;
   if (position->second.keyspace == nullptr) {
     position->second.keyspace = keyspace;
+    position->second.is_software = contains(cards.software, slot);
     send_later(position);
   }
   return position->second;
@@ -65,9 +91,11 @@ void PrefixRefresher::send(Queues::iterator position) {
   const auto& [serial, keyspace_id] = position->first;
   Queue& queue = position->second;
   const auto batch = std::make_shared<Batch>();
-  batch->op = Op::get;  // without buffers, so it retrieves only the envelopes
+  batch->op = queue.is_software ? Op::exists : Op::get;  // A GET without buffers retrieves the envelopes.
+  batch->counts_as_read = queue.is_software;
   batch->keyspace = queue.keyspace;
-  for (; !queue.keys.empty() && batch->entries.size() < kRetrievesPerBatch; queue.keys.pop_front()) {
+  const std::size_t limit = queue.is_software ? kExistsPerBatch : kRetrievesPerBatch;
+  for (; !queue.keys.empty() && batch->entries.size() < limit; queue.keys.pop_front()) {
     batch->add(queue.keys.front(), 0);
     queue.hashes.erase(placement_hash(keyspace_id, queue.keys.front()));
   }

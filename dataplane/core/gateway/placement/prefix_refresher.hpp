@@ -1,4 +1,5 @@
-// Touches the prefix of a growing dialog, so that the card does not evict it (docs/design/eviction.md).
+// Touches the blocks that are in use but are not read from their card, so that the card does not evict them
+// (docs/design/eviction.md).
 #pragma once
 
 #include <cstdint>
@@ -23,15 +24,20 @@ class PrefixRefresher {
 
   // Records the time at which a finished batch read or wrote its blocks.
   void observe(const Batch& batch);
-  // Queues a Retrieve of the envelope for each block of `prefix` that was not transferred recently. An engine
+  // Refreshes each block of `prefix` that was not transferred recently on the card in `slot`. An engine
   // that has a prefix in its own memory extends the chain without reading it, so a card with plain LRU
   // eviction would otherwise evict the first blocks.
-  void refresh_prefix(const std::string& serial, const std::shared_ptr<const Keyspace>& keyspace,
+  void refresh_prefix(const UsableCards& cards, Slot slot, const std::shared_ptr<const Keyspace>& keyspace,
                       std::span<const kv::EngineKey> prefix);
+  // Refreshes blocks that a request found in the memory tier, on the cards that LocationHints suggests. A
+  // software card learns of every use, because a small card can evict a block within seconds.
+  void refresh_memory_hits(const UsableCards& cards, const std::shared_ptr<const Keyspace>& keyspace,
+                           std::span<const kv::EngineKey> keys);
 
  private:
   struct Queue {
     std::shared_ptr<const Keyspace> keyspace;
+    bool is_software{false};
     std::deque<kv::EngineKey> keys;
     std::unordered_set<std::uint64_t> hashes;  // of `keys`
   };
@@ -42,7 +48,11 @@ class PrefixRefresher {
     std::uint16_t second{0};  // wraps around
   };
 
-  [[nodiscard]] Queue& queue_for(const std::string& serial, const std::shared_ptr<const Keyspace>& keyspace);
+  // Queues the key unless it was transferred recently. Returns false if the queue is full.
+  bool push_if_due(const UsableCards& cards, Slot slot, const std::shared_ptr<const Keyspace>& keyspace,
+                   const kv::EngineKey& key);
+  [[nodiscard]] Queue& queue_for(const UsableCards& cards, Slot slot,
+                                 const std::shared_ptr<const Keyspace>& keyspace);
   // Returns false if the queue is full.
   static bool push(Queue& queue, const kv::EngineKey& key, std::uint64_t hash);
   void send(Queues::iterator position);

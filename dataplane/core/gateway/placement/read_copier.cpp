@@ -17,7 +17,7 @@ ReadCopier::ReadCopier(const PlacementContext& context, std::atomic<std::uint64_
 
 void ReadCopier::add(const Value& value) {
   if (value.copy->state() == ValueCopy::State::shed) context_.counters.add(Counter::prefix_copies_failed);
-  if (value.copy->state() != ValueCopy::State::captured) return;
+  if (!value.copy->is_pending()) return;
   pending_.fetch_add(1, std::memory_order_relaxed);
   queue_.emplace(value.copy->sequence(), value);
   start_batch_.request();
@@ -40,18 +40,25 @@ void ReadCopier::start_batch() {
       return pause();
     }
   }
+  std::vector<Value> values = take_batch(bytes);
+  if (values.empty()) return start_batch_.request();
   running_ = true;
   const auto fanout = std::make_shared<Fanout>(context_, context_.dispatcher.usable_cards(),
-                                               queue_.begin()->second.keyspace, /*session_id=*/0);
-  fanout->start(run(*fanout, take_batch(bytes)), default_timeout(context_.limits, context_.limits.max_value));
+                                               values.front().keyspace, /*session_id=*/0);
+  fanout->start(run(*fanout, std::move(values)), default_timeout(context_.limits, context_.limits.max_value));
 }
 
+// A value in the memory tier occupies no heap, and so may wait for as long as the tier keeps it.
 void ReadCopier::shed_expired() {
-  while (!queue_.empty() && oldest_age() >= context_.limits.copy_timeout) {
-    queue_.erase(queue_.begin());
-    context_.counters.add(Counter::prefix_copies_failed);
-    pending_.fetch_sub(1, std::memory_order_relaxed);
-  }
+  while (!queue_.empty() && oldest_age() >= context_.limits.copy_timeout &&
+         queue_.begin()->second.copy->state() == ValueCopy::State::captured)
+    shed_oldest();
+}
+
+void ReadCopier::shed_oldest() {
+  queue_.erase(queue_.begin());
+  context_.counters.add(Counter::prefix_copies_failed);
+  pending_.fetch_sub(1, std::memory_order_relaxed);
 }
 
 // Uses a timer, because no event signals that the requests of other workers have finished.
@@ -71,13 +78,26 @@ std::vector<ReadCopier::Value> ReadCopier::take_batch(std::uint64_t max_bytes) {
   const KeyspaceId keyspace = queue_.begin()->second.keyspace->id;
   const std::string target = queue_.begin()->second.copy->target();
   std::vector<Value> values;
-  for (std::uint64_t bytes = 0; !queue_.empty() && bytes < max_bytes; queue_.erase(queue_.begin())) {
+  for (std::uint64_t bytes = 0; !queue_.empty() && bytes < max_bytes;) {
     Value& next = queue_.begin()->second;
     if (next.keyspace->id != keyspace || next.copy->target() != target) break;
+    if (!load(next)) {
+      shed_oldest();
+      continue;
+    }
     bytes += next.copy->bytes().size();
     values.push_back(std::move(next));
+    queue_.erase(queue_.begin());
   }
   return values;
+}
+
+// Brings a value from the memory tier to the heap, where its bytes are contiguous and cannot be reclaimed.
+bool ReadCopier::load(const Value& value) const {
+  if (value.copy->state() == ValueCopy::State::captured) return true;
+  const auto in_memory =
+      context_.memory->find(value.keyspace->keys.value_key(value.key), memory::Tier::Use::lookup);
+  return in_memory != nullptr && value.copy->load(*value.keyspace, *in_memory);
 }
 
 // This coroutine need not await Fanout::released(), because the batch's entries own their buffers.
@@ -86,8 +106,8 @@ Task<> ReadCopier::run(Fanout& fanout, std::vector<Value> values) {
   std::size_t stored = 0;
   // Search for the target's slot, because the plan or the card's health may have changed since the read.
   for (Slot slot = 0; slot < kSlots; ++slot) {
-    const bool is_target =
-        contains(cards.local(), slot) && cards.serial(slot) == values.front().copy->target();
+    const bool is_target = contains(cards.local_or(cards.writable()), slot) &&
+                           cards.serial(slot) == values.front().copy->target();
     if (is_target) stored = co_await write(fanout, slot, values);
   }
   context_.counters.add(Counter::prefix_copies_failed, values.size() - stored);

@@ -1,4 +1,5 @@
-// Stores the values that GETs have read from other servers on the local cards (docs/design/placement.md).
+// Stores values on the cards in the background: those that GETs have read from other servers
+// (docs/design/placement.md), and those that PUTs gave only to the memory tier.
 #pragma once
 
 #include <atomic>
@@ -11,8 +12,9 @@
 
 namespace akv::gateway {
 
-// Each worker has its own ReadCopier, for the GETs of its sessions. The copier writes one batch at a time,
-// in prompt order, because a full card evicts a block whose parent is missing. A failed copy is not retried.
+// Each worker has its own ReadCopier, for the requests of its sessions. The copier writes one batch at a
+// time, in prompt order, because a full card evicts a block whose parent is missing. A failed copy is not
+// retried.
 class ReadCopier {
  public:
   struct Value {
@@ -26,15 +28,17 @@ class ReadCopier {
   // `pending` counts the unfinished copies of all workers.
   ReadCopier(const PlacementContext& context, std::atomic<std::uint64_t>& pending);
 
-  // Queues a value that a GET has verified, if its bytes were captured.
+  // Queues a verified value, if its copy is pending.
   void add(const Value& value);
 
  private:
   void start_batch();
   void shed_expired();
+  void shed_oldest();
   void pause();
   [[nodiscard]] std::chrono::nanoseconds oldest_age() const noexcept;
   [[nodiscard]] std::vector<Value> take_batch(std::uint64_t max_bytes);
+  [[nodiscard]] bool load(const Value& value) const;
   Task<> run(Fanout& fanout, std::vector<Value> values);
   Task<std::size_t> write(Fanout& fanout, Slot target, const std::vector<Value>& values);
 

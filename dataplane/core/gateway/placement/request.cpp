@@ -1,5 +1,7 @@
 #include "gateway/placement/request.hpp"
 
+#include "gateway/placement/policy.hpp"
+
 namespace akv::gateway {
 namespace {
 
@@ -73,6 +75,9 @@ void count_get(const Entry& entry, bool delivered, Counters& counters) noexcept 
   if (entry.outcome == Outcome::ok && delivered) {
     counters.add(Counter::hits);
     counters.add(Counter::bytes_read, entry.value_length);
+    if (entry.source_slot != kMemorySlot) return;
+    counters.add(Counter::memory_hits);
+    counters.add(Counter::memory_bytes_read, entry.value_length);
   } else {
     counters.add(Counter::misses);
     counters.add(entry.outcome == Outcome::ok ? Counter::miss_cancelled : failure_counters(entry).get);
@@ -118,6 +123,13 @@ std::vector<kv::EngineKey> Request::chain() const {
   for (const Entry& entry : entries)
     keys.push_back(entry.key);
   return keys;
+}
+
+kv::Link Request::link_at(std::size_t position) const {
+  if ((header.status & wire::kTrailing) != 0) return {.flags = kv::kTrailingFlag};
+  kv::Link link;
+  if (position != 0) link.set_parent(keyspace->keys.value_key(chain_key(position - 1)));
+  return link;
 }
 
 BatchEntry& Request::add_entry_to(Batch& batch, std::uint32_t index) const {

@@ -35,7 +35,9 @@ class RequestSink {
 struct Request {
   wire::Header header;
   Op op{Op::get};
-  bool prompt_lookup{false};  // an EXISTS that counts towards the hit ratio
+  bool prompt_lookup{false};         // an EXISTS that counts towards the hit ratio
+  bool uses_memory{false};           // the request reads and fills the memory tier
+  bool has_immutable_values{false};  // the client has promised that a key's value never changes
   std::uint64_t session_id{0};
   std::shared_ptr<const Keyspace> keyspace;
   TimePoint received;
@@ -47,7 +49,9 @@ struct Request {
   arena::Reservation key_budget;          // counts `prefix` and `entries` against Limits::max_keys
   std::uint32_t card_id{0};               // EXISTS: the card of the anchor or of the last key found, or 0
   std::uint32_t own_card_id{0};           // EXISTS: the card of `own_keys`, or 0 without local placement
-  std::vector<std::size_t> own_keys;      // EXISTS: the indexes of the entries found on an own card
+  std::vector<std::size_t> own_keys;  // EXISTS: the indexes of the entries found in memory or on an own card
+  std::optional<std::vector<std::size_t>>
+      memory_keys;  // EXISTS: those found in memory, if the reply lists them
   // EXISTS: the reason for the first miss. An engine recomputes the prompt from that key on.
   wire::MissReason miss_reason{wire::MissReason::lookup_absent};
 
@@ -60,9 +64,14 @@ struct Request {
 
   // True for ANCHOR, which assigns a prompt to a card by storing a one-byte marker under each key.
   [[nodiscard]] bool stores_markers() const noexcept { return header.is(wire::Opcode::anchor); }
-  // True if the request counts in the metrics. ANCHOR and anchored EXISTS only prepare a PUT, and would
+  [[nodiscard]] bool is_memory_only() const noexcept {
+    return op == Op::put && (header.status & wire::kMemoryOnly) != 0;
+  }
+  // True if the request counts in the metrics. The other requests only prepare or follow a PUT, and would
   // distort the counts of blocks and hits.
-  [[nodiscard]] bool counted() const noexcept { return !stores_markers() && !(anchor && op == Op::exists); }
+  [[nodiscard]] bool counted() const noexcept {
+    return !stores_markers() && !is_memory_only() && !(anchor && op == Op::exists);
+  }
   [[nodiscard]] std::size_t inline_bytes() const noexcept {
     return inline_values != nullptr ? inline_values->bytes().size() : 0;
   }
@@ -75,6 +84,8 @@ struct Request {
   [[nodiscard]] const kv::EngineKey& chain_key(std::size_t position) const noexcept {
     return position < prefix.size() ? prefix[position] : entries[position - prefix.size()].key;
   }
+  // Returns the link of a PUT's key, given its position in the chain.
+  [[nodiscard]] kv::Link link_at(std::size_t position) const;
 
   // Adds an entry with its buffer to a batch, tagged with its index.
   BatchEntry& add_entry_to(Batch& batch, std::uint32_t index) const;

@@ -35,11 +35,8 @@ void Router::interpret_prefix(Request& request) {
 // Runs a request: executes its card commands, reports the result, and waits for the release of its buffers.
 Task<> Router::run(Fanout& fanout, std::unique_ptr<Request> request) {
   const UsableCards& cards = fanout.cards();
-  if (cards.mask == 0) {
-    if (request->counted()) request->miss_reason = wire::MissReason::lookup_unavailable;
-    fanout.abort(Outcome::no_card);
-  } else if (!std::ranges::all_of(request->entries, &Entry::resolved)) {
-    const bool delays_copies = cards.local() != 0;
+  if (!std::ranges::all_of(request->entries, &Entry::resolved)) {
+    const bool delays_copies = cards.local() != 0 || context_.memory != nullptr;
     if (delays_copies) context_.pending_copies.count_request(request->op, 1);
     co_await serve(fanout, *request);
     if (delays_copies) context_.pending_copies.count_request(request->op, -1);
@@ -62,6 +59,7 @@ Task<> Router::run(Fanout& fanout, std::unique_ptr<Request> request) {
 }
 
 Task<> Router::serve(Fanout& fanout, Request& request) {
+  if (request.is_memory_only()) return serve_memory_put(fanout, request, read_copier_);
   if (request.op == Op::put) return serve_put(fanout, request, copier_, running_puts_);
   if (request.op == Op::get) return serve_get(fanout, request);
   if (request.op == Op::remove) return serve_delete(fanout, request);
@@ -88,7 +86,8 @@ void Router::track_reads(const Fanout& fanout, const Request& request) {
     // A prefix counts as read when its last key is read. Check every entry, because each KV cache group has
     // its own prefix, and one GET may contain the last keys of several groups.
     for (const Entry& entry : request.entries) {
-      if (entry.outcome == Outcome::ok) copier_.count_read(fanout.cards(), request.keyspace, entry);
+      const bool is_from_card = entry.outcome == Outcome::ok && entry.source_slot != kMemorySlot;
+      if (is_from_card) copier_.count_read(fanout.cards(), request.keyspace, entry);
     }
   }
   if (request.op != Op::exists || request.anchor) return;

@@ -6,6 +6,7 @@
 #include "base/task.hpp"
 #include "gateway/placement/fanout.hpp"
 #include "gateway/placement/prefix_copier.hpp"
+#include "gateway/placement/read_copier.hpp"
 #include "gateway/placement/recent_lookups.hpp"
 #include "gateway/placement/request.hpp"
 #include "gateway/placement/running_puts.hpp"
@@ -15,7 +16,8 @@ namespace akv::gateway {
 // Each worker has its own Router. Not thread-safe.
 class Router {
  public:
-  Router(const PlacementContext& context, PrefixCopier& copier) : context_(context), copier_(copier) {}
+  Router(const PlacementContext& context, PrefixCopier& copier, ReadCopier& read_copier)
+      : context_(context), copier_(copier), read_copier_(read_copier) {}
 
   // Starts a coroutine that serves the request and reports to its sink, possibly before this call returns.
   // The request is destroyed after RequestSink::request_released().
@@ -30,6 +32,7 @@ class Router {
 
   const PlacementContext& context_;
   PrefixCopier& copier_;
+  ReadCopier& read_copier_;
   RecentLookups lookups_;
   RunningPuts running_puts_;
 };

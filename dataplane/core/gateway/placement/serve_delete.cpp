@@ -1,6 +1,7 @@
 // Serves DELETE requests.
 #include <vector>
 
+#include "gateway/placement/memory_write.hpp"
 #include "gateway/placement/serve.hpp"
 
 namespace akv::gateway {
@@ -8,6 +9,7 @@ namespace akv::gateway {
 Task<> serve_delete(Fanout& fanout, Request& request) {
   const UsableCards& cards = fanout.cards();
   WriteCounters& write_counters = fanout.context().write_counters;
+  MemoryWrite memory(fanout, request);
 
   // Mark the keys as being deleted, so that a concurrent copy between cards does not recreate them.
   std::vector<std::uint64_t> deletions;
@@ -16,7 +18,7 @@ Task<> serve_delete(Fanout& fanout, Request& request) {
     write_counters.begin_write(deletions.back());
   }
 
-  const bool all_usable = (cards.routing->planned & ~cards.mask) == 0;
+  const bool all_usable = cards.mask != 0 && (cards.routing->planned & ~cards.mask) == 0;
   for (std::uint32_t i = 0; i < request.entries.size(); ++i) {
     request.entries[i].outcome = all_usable ? Outcome::ok : Outcome::no_card;
     for (Slot slot = 0; slot < kSlots; ++slot) {
@@ -33,6 +35,7 @@ Task<> serve_delete(Fanout& fanout, Request& request) {
 
   for (const std::uint64_t hash : deletions)
     write_counters.end_write(hash);
+  co_await memory.finish();
 }
 
 }  // namespace akv::gateway

@@ -5,6 +5,7 @@
 #include <vector>
 
 #include "gateway/placement/locate.hpp"
+#include "gateway/placement/prefix_refresher.hpp"
 #include "gateway/placement/serve.hpp"
 
 namespace akv::gateway {
@@ -16,6 +17,7 @@ wire::MissReason miss_reason(const Fanout& fanout, const Lookup& lookup, std::si
   using wire::MissReason;
   const UsableCards& cards = fanout.cards();
   const SlotMask unanswered = cards.routing->planned & ~lookup.answered(index);
+  if (cards.mask == 0) return MissReason::lookup_unavailable;
   if (unanswered == 0) return MissReason::lookup_absent;
   const SlotMask working = unanswered & cards.mask & ~lookup.failed();
   if (working == 0) return MissReason::lookup_unavailable;
@@ -44,9 +46,12 @@ void report_cards(const UsableCards& cards, Request& request, const Lookup& look
   auto last_local = static_cast<Slot>(std::countr_zero(local));
   std::optional<Slot> last_other;
   for (std::size_t i = 0; i < request.entries.size(); ++i) {
+    if (request.entries[i].outcome != Outcome::ok) continue;
     const std::optional<Slot> holder = lookup.holder(i);
-    if (!holder || request.entries[i].outcome != Outcome::ok) continue;
-    if (contains(local, *holder)) {
+    if (!holder) {
+      if (request.memory_keys) request.memory_keys->push_back(i);
+      if (local != 0) request.own_keys.push_back(i);
+    } else if (contains(local, *holder)) {
       last_local = *holder;
       request.own_keys.push_back(i);
     } else {
@@ -66,6 +71,7 @@ void choose_destination(const Fanout& fanout, const Request& request, const Look
   const std::uint64_t first = fanout.hash_of(request.previous.value_or(request.entries.front().key));
   Slot destination = hints.destination(first, local).value_or(fanout.cards().choose(first, local));
   for (std::size_t i = 0; i < request.entries.size(); ++i) {
+    if (lookup.is_in_memory(i)) continue;
     const std::optional<Slot> holder = lookup.holder(i);
     if (!holder) break;
     if (contains(local, *holder)) {
@@ -76,6 +82,20 @@ void choose_destination(const Fanout& fanout, const Request& request, const Look
   }
 }
 
+// The cards are not asked for the keys that the memory tier has, and so must be told of their use.
+void look_up_in_memory(const Fanout& fanout, const Request& request, Lookup& lookup) {
+  std::vector<kv::EngineKey> used;
+  for (std::size_t i = 0; i < request.entries.size(); ++i) {
+    const kv::EngineKey& key = request.entries[i].key;
+    const auto value = fanout.find_in_memory(key, memory::Tier::Use::lookup);
+    if (value == nullptr) continue;
+    lookup.found_in_memory(i);
+    // As on a card, only a read counts as a use of a trailing value.
+    if ((value->envelope.link.flags & kv::kTrailingFlag) == 0) used.push_back(key);
+  }
+  fanout.context().refresher.refresh_memory_hits(fanout.cards(), request.keyspace, used);
+}
+
 }  // namespace
 
 Task<> serve_exists(Fanout& fanout, Request& request) {
@@ -83,6 +103,7 @@ Task<> serve_exists(Fanout& fanout, Request& request) {
   const std::vector<kv::EngineKey> keys = request.chain();
   Lookup lookup =
       plan_chain_lookup(fanout, keys, prefix_only ? Lookup::Goal::prefix : Lookup::Goal::every_key);
+  if (request.uses_memory) look_up_in_memory(fanout, request, lookup);
   co_await locate(fanout, keys, lookup);
   if (std::popcount(fanout.cards().local()) > 1) choose_destination(fanout, request, lookup);
 
@@ -91,10 +112,13 @@ Task<> serve_exists(Fanout& fanout, Request& request) {
   if (found < keys.size()) request.miss_reason = miss_reason(fanout, lookup, found);
   for (std::size_t i = 0; i < keys.size(); ++i) {
     Entry& entry = request.entries[i];
-    if (prefix_only && i > found) {
-      entry.outcome = Outcome::not_found;
-    } else if (lookup.holder(i)) {
+    const bool is_reported = !prefix_only || i <= found;
+    if (is_reported && (lookup.holder(i) || lookup.is_in_memory(i))) {
       entry.outcome = Outcome::ok;
+    } else if (fanout.cards().mask == 0) {
+      entry.outcome = Outcome::no_card;
+    } else if (!is_reported) {
+      entry.outcome = Outcome::not_found;
     } else {
       entry.outcome = lookup.all_answered(i) ? Outcome::not_found : Outcome::timeout;
     }

@@ -4,7 +4,9 @@
 #include <utility>
 #include <vector>
 
+#include "gateway/io/memory_fill.hpp"
 #include "gateway/placement/locate.hpp"
+#include "gateway/placement/prefix_refresher.hpp"
 #include "gateway/placement/serve.hpp"
 
 namespace akv::gateway {
@@ -23,6 +25,8 @@ class Get {
         tried_(request.entries.size()) {}
 
   Task<> run() {
+    if (request_.uses_memory) co_await read_memory();
+    if (fanout_.cards().mask == 0) fanout_.abort(Outcome::no_card);
     apply_hints();
     if (fanout_.cards().local() != 0 && !unlocated_.empty()) co_await read_local_blocks();
     while (!fanout_.aborted()) {
@@ -37,6 +41,27 @@ class Get {
     Slot slot;
     std::uint32_t index;
   };
+
+  // An entry whose pages the kernel has just reclaimed stays pending, and is then read from a card.
+  Task<> read_memory() {
+    std::vector<kv::EngineKey> found;
+    for (std::uint32_t i = 0; i < request_.entries.size(); ++i) {
+      const Entry& entry = request_.entries[i];
+      auto value = entry.resolved() ? nullptr : fanout_.find_in_memory(entry.key, memory::Tier::Use::read);
+      if (value == nullptr) continue;
+      request_.add_entry_to(fanout_.batch_for(kMemorySlot, Op::get), i).in_memory = std::move(value);
+      found.push_back(entry.key);
+    }
+    fanout_.context().refresher.refresh_memory_hits(fanout_.cards(), request_.keyspace, found);
+    fanout_.submit();
+    if (!fanout_.busy()) co_return;
+    const CardResult result = co_await fanout_.next_result();
+    for (const BatchEntry& read : result.entries) {
+      if (read.outcome == Outcome::not_found || read.outcome == Outcome::cancelled) continue;
+      request_.take_result(read);
+      request_.entries[read.tag].source_slot = kMemorySlot;
+    }
+  }
 
   void apply_hints() {
     const UsableCards& cards = fanout_.cards();
@@ -112,6 +137,7 @@ class Get {
     for (const auto& [slot, index] : std::exchange(located_, {})) {
       BatchEntry& read = request_.add_entry_to(fanout_.batch_for(slot, Op::get), index);
       if (keeps_copies && !contains(local, slot)) read.copy = plan_copy(read.key);
+      if (request_.uses_memory) read.fill = plan_fill(read.key);
     }
     fanout_.submit();
     while (fanout_.busy())
@@ -126,6 +152,11 @@ class Get {
     std::optional<Slot> target = fanout_.context().hints.destination(hash, cards.local());
     if (!target) target = cards.choose(request_.session_id, cards.local());
     return std::make_shared<ValueCopy>(fanout_.context().pending_copies, key, hash, cards.serial(*target));
+  }
+
+  [[nodiscard]] std::shared_ptr<MemoryFill> plan_fill(const kv::EngineKey& key) const {
+    const PlacementContext& context = fanout_.context();
+    return std::make_shared<MemoryFill>(*context.memory, context.write_counters, *request_.keyspace, key);
   }
 
   void record_reads(const CardResult& result) {

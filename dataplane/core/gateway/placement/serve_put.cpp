@@ -7,6 +7,7 @@
 #include <vector>
 
 #include "gateway/placement/locate.hpp"
+#include "gateway/placement/memory_write.hpp"
 #include "gateway/placement/prefix_refresher.hpp"
 #include "gateway/placement/serve.hpp"
 
@@ -32,11 +33,12 @@ bool is_card_failure(Outcome outcome) noexcept {
 
 class Put {
  public:
-  Put(Fanout& fanout, Request& request, PrefixCopier& copier, RunningPuts& running_puts)
+  Put(Fanout& fanout, Request& request, MemoryWrite& memory, PrefixCopier& copier, RunningPuts& running_puts)
       : fanout_(fanout),
         cards_(fanout.cards()),
         hints_(fanout.context().hints),
         request_(request),
+        memory_(memory),
         copier_(copier),
         running_puts_(running_puts) {
     progress_->routing = cards_.routing;
@@ -189,10 +191,11 @@ class Put {
     for (std::size_t position = placement.first_stored; position < prefix.size(); ++position) {
       BatchEntry& marker = batch.add(prefix[position], kPrefixTag);
       marker.buffer = marker_value();
-      marker.link = link_at(position);
+      marker.link = request_.link_at(position);
     }
     for (const std::uint32_t i : to_store_)
-      request_.add_entry_to(batch, i).link = link_at(prefix.size() + i);
+      request_.add_entry_to(batch, i).link = request_.link_at(prefix.size() + i);
+    memory_.add_to_round();
     fanout_.submit();
   }
 
@@ -203,7 +206,7 @@ class Put {
     // A client that anchors its prompts learns which values the local card lacks, and stores them itself.
     if (cards_.local() != 0 && !request_.anchor && !request_.stores_markers())
       fetch_prefix(placement.card, known);
-    fanout_.context().refresher.refresh_prefix(cards_.serial(placement.card), request_.keyspace,
+    fanout_.context().refresher.refresh_prefix(cards_, placement.card, request_.keyspace,
                                                std::span(request_.prefix).first(placement.first_stored));
   }
 
@@ -226,6 +229,7 @@ class Put {
   }
 
   void record_writes(const CardResult& result) {
+    if (result.slot == kMemorySlot) return;
     for (const BatchEntry& written : result.entries) {
       if (written.outcome == Outcome::ok) hints_.remember(fanout_.hash_of(written.key), result.slot);
       if (is_card_failure(written.outcome)) fanout_.mark_failed(result.slot);
@@ -256,18 +260,13 @@ class Put {
   [[nodiscard]] std::uint64_t hash_at(std::size_t position) const noexcept {
     return fanout_.hash_of(request_.chain_key(position));
   }
-  [[nodiscard]] kv::Link link_at(std::size_t position) const {
-    if ((request_.header.status & wire::kTrailing) != 0) return {.flags = kv::kTrailingFlag};
-    kv::Link link;
-    if (position != 0) link.set_parent(request_.keyspace->keys.value_key(request_.chain_key(position - 1)));
-    return link;
-  }
   [[nodiscard]] std::uint64_t last_hash() const noexcept { return hash_at(request_.chain_length() - 1); }
 
   Fanout& fanout_;
   const UsableCards& cards_;
   LocationHints& hints_;
   Request& request_;
+  MemoryWrite& memory_;
   PrefixCopier& copier_;
   RunningPuts& running_puts_;
   const std::shared_ptr<PutProgress> progress_{std::make_shared<PutProgress>()};
@@ -279,15 +278,37 @@ class Put {
 
 Task<> serve_put(Fanout& fanout, Request& request, PrefixCopier& copier, RunningPuts& running_puts) {
   const UsableCards& cards = fanout.cards();
-  if (cards.writable() == 0) {
-    fanout.abort(Outcome::no_card);
-  } else if (request.stores_markers() && cards.only_card()) {
+  MemoryWrite memory(fanout, request);
+  const bool has_card = cards.writable() != 0;
+  if (has_card && request.stores_markers() && cards.only_card()) {
     // An ANCHOR only records which card has a dialog, so it has nothing to store if there is only one card.
     for (Entry& entry : request.entries)
       entry.outcome = Outcome::ok;
-  } else {
-    Put put(fanout, request, copier, running_puts);
+  } else if (has_card) {
+    Put put(fanout, request, memory, copier, running_puts);
     co_await put.run();
+  }
+  co_await memory.finish();
+  if (!has_card) fanout.abort(Outcome::no_card);
+}
+
+Task<> serve_memory_put(Fanout& fanout, Request& request, ReadCopier& copier) {
+  // A value that can change might differ from the one on the card.
+  if (!request.uses_memory || !request.has_immutable_values) co_return;
+  MemoryWrite memory(fanout, request);
+  co_await memory.finish();
+  if (!request.anchor || fanout.cards().writable() == 0) co_return;
+
+  const PlacementContext& context = fanout.context();
+  const Slot target = co_await locate_anchor(fanout, *request.anchor);
+  for (std::size_t i = 0; i < request.entries.size(); ++i) {
+    const Entry& entry = request.entries[i];
+    if (entry.resolved()) continue;
+    const auto copy = std::make_shared<ValueCopy>(context.pending_copies, entry.key,
+                                                  fanout.hash_of(entry.key), fanout.cards().serial(target));
+    copy->leave_in_memory();
+    copier.add({request.keyspace, entry.key, request.link_at(request.prefix.size() + i), copy,
+                context.reactor.now()});
   }
 }
 

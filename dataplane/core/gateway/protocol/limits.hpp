@@ -18,6 +18,8 @@ struct Limits {
   std::uint64_t page_table_bytes{std::uint64_t{64} << 30U};
   std::uint64_t hugepage_bytes{0};  // total size of the arenas in hugepages
   std::uint64_t gateway_seed{0};    // random; makes gateways choose differently among the copies of a prefix
+  bool has_memory_tier{false};
+  bool shares_cards{true};  // other gateways may replace or delete the values on the cards
 
   // Per session.
   std::uint32_t credits{512};                 // outstanding requests

@@ -27,7 +27,7 @@ void check_header(const wire::Header& header) {
   const bool anchor = header.is(wire::Opcode::anchor);
   int flags = 0;
   if (put || anchor) flags |= wire::kAnchored;
-  if (put) flags |= wire::kTrailing;
+  if (put) flags |= wire::kTrailing | wire::kMemoryOnly;
   if (header.is(wire::Opcode::get)) flags |= wire::kNoCopy;
   const bool valid =
       header.is(wire::Opcode::exists) ? header.status <= wire::kAnchored : (header.status & ~flags) == 0;

@@ -178,6 +178,7 @@ void Session::open(const Frame& frame, const wire::Hello& hello, const HelloOutc
                         .session_id = id_,
                         .server_mac = outcome.server_mac};
   grant_features(hello, welcome);
+  grant_memory_tier(hello, welcome);
   wire::encode_welcome(welcome, reply(frame.header, wire::kWelcomeBytes).first<wire::kWelcomeBytes>());
   reader_.set_max_body(limits().max_frame());
   state_ = State::open;
@@ -213,6 +214,19 @@ void Session::grant_features(const wire::Hello& hello, wire::Welcome& welcome) {
     descriptors.push_back(context_.shared.fence.read_end());
   }
   if (!descriptors.empty()) output_.attach_descriptors(std::move(descriptors), files);
+}
+
+// The tier does not learn when another gateway replaces or deletes a value. If cards are shared, only a
+// client whose values never change may therefore use the tier.
+void Session::grant_memory_tier(const wire::Hello& hello, wire::Welcome& welcome) {
+  memory::Tier* const tier = context_.shared.memory_tier.get();
+  const bool knows_tier = welcome.version >= wire::kMemoryTierVersion;
+  has_immutable_values_ = knows_tier && (hello.features & wire::kFeatureImmutableValues) != 0;
+  uses_memory_ = tier != nullptr && (has_immutable_values_ || !limits().shares_cards);
+  if (!uses_memory_) return;
+  reports_memory_keys_ = knows_tier;
+  if (has_immutable_values_) welcome.features |= wire::kFeatureImmutableValues;
+  tier->expect_values();
 }
 
 // Allocates an arena of up to `requested` bytes and records its size in `welcome`. Returns its memfd, if any.
@@ -271,7 +285,8 @@ void Session::handle_transfer(const Frame& frame, Op op) {
     }
     if (op == Op::put && entry.buffer.size() > limits().max_value) entry.outcome = Outcome::too_large;
   }
-  if (op == Op::put) limit_write_rate(*request);
+  const bool is_refill = request->is_memory_only() && (frame.header.status & wire::kAnchored) == 0;
+  if (op == Op::put && !is_refill) limit_write_rate(*request);
   // A GET buffer can be far larger than any value, so the deadline assumes at most max_value bytes per entry.
   start(std::move(request),
         std::min(body.total_bytes, body.entries.size() * std::uint64_t{limits().max_value}));
@@ -307,6 +322,7 @@ void Session::handle_keys(const Frame& frame, Op op) {
     request->entries[i].key = keys[i];
   request->prefix.assign(keys.begin() + frame.header.count, keys.end());
   request->prompt_lookup = is_prompt_lookup(frame.header);
+  if (reports_memory_keys_ && frame.header.status != wire::kAnchored) request->memory_keys.emplace();
   if (op == Op::exists && frame.header.status == wire::kPrefixOnly) matches_prefixes_ = true;
   start(std::move(request), 0);
 }
@@ -451,6 +467,8 @@ std::unique_ptr<Request> Session::admit(const Frame& frame, Op op) {
   auto request = std::make_unique<Request>();
   request->header = frame.header;
   request->op = op;
+  request->uses_memory = uses_memory_;
+  request->has_immutable_values = has_immutable_values_;
   request->received = context_.reactor.now();
   request->session_id = id_;
   request->keyspace = keyspace();

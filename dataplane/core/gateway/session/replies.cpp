@@ -49,11 +49,20 @@ void append_get_result(const Request& request, SendQueue& output) {
   output.hold(request.inline_bytes());
 }
 
+void set_bits(std::span<std::byte> bitmap, std::span<const std::size_t> indexes) noexcept {
+  for (const std::size_t i : indexes)
+    bitmap[i / 8] |= std::byte{1} << (i % 8);
+}
+
 void append_exists_result(const Request& request, SendQueue& output) {
   const std::size_t count = request.entries.size();
   const std::size_t bitmap_bytes = (count + 7) / 8;
-  const std::size_t own_bytes = request.own_card_id != 0 ? sizeof request.own_card_id + bitmap_bytes : 0;
-  const auto body = append_reply(request.header, wire::kExistsReplyBytes + bitmap_bytes + own_bytes, output);
+  const bool has_own_keys = request.own_card_id != 0 || request.memory_keys;
+  const std::size_t own_offset = wire::kExistsReplyBytes + bitmap_bytes;
+  const std::size_t memory_offset =
+      own_offset + (has_own_keys ? sizeof request.own_card_id + bitmap_bytes : 0);
+  const auto body =
+      append_reply(request.header, memory_offset + (request.memory_keys ? bitmap_bytes : 0), output);
   std::uint16_t prefix = 0;
   for (std::size_t i = 0; i < count; ++i) {
     if (request.entries[i].outcome != Outcome::ok) continue;
@@ -63,10 +72,10 @@ void append_exists_result(const Request& request, SendQueue& output) {
   wire::store(body.data(), wire::ExistsReply{.prefix = prefix,
                                              .miss_reason = static_cast<std::uint16_t>(request.miss_reason),
                                              .card = request.card_id});
-  if (own_bytes == 0) return;
-  wire::store(body.last(own_bytes).data(), request.own_card_id);
-  for (const std::size_t i : request.own_keys)
-    body.last(bitmap_bytes)[i / 8] |= std::byte{1} << (i % 8);
+  if (!has_own_keys) return;
+  wire::store(&body[own_offset], request.own_card_id);
+  set_bits(body.subspan(own_offset + sizeof request.own_card_id), request.own_keys);
+  if (request.memory_keys) set_bits(body.subspan(memory_offset), *request.memory_keys);
 }
 
 }  // namespace

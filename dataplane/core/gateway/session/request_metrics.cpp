@@ -115,7 +115,8 @@ std::map<std::string, NamespaceSnapshot> NamespaceMetrics::snapshot() const {
 void DeliveredBytes::count(const Request& get, const UsableCards& cards) {
   std::array<std::uint64_t, kSlots> by_slot{};
   for (const Entry& entry : get.entries) {
-    if (entry.outcome == Outcome::ok) by_slot[entry.source_slot] += entry.value_length;
+    const bool is_from_card = entry.outcome == Outcome::ok && entry.source_slot != kMemorySlot;
+    if (is_from_card) by_slot[entry.source_slot] += entry.value_length;
   }
   for (Slot slot = 0; slot < kSlots; ++slot) {
     if (by_slot[slot] == 0) continue;

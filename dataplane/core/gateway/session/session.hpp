@@ -104,6 +104,7 @@ class Session final : private FdHandler, private RequestSink {
   void handle_hello(const Frame& frame);
   void open(const Frame& frame, const wire::Hello& hello, const HelloOutcome& outcome);
   void grant_features(const wire::Hello& hello, wire::Welcome& welcome);
+  void grant_memory_tier(const wire::Hello& hello, wire::Welcome& welcome);
   [[nodiscard]] UniqueFd grant_arena(std::uint64_t requested, wire::Welcome& welcome);
   void handle_transfer(const Frame& frame, Op op);
   [[nodiscard]] std::span<std::byte> inline_values(Request& request, const TransferBody& body,
@@ -149,6 +150,9 @@ class Session final : private FdHandler, private RequestSink {
   std::string namespace_name_;
   NamespaceCounters* namespace_counters_{nullptr};
   bool matches_prefixes_{false};  // the client has sent an EXISTS with kPrefixOnly
+  bool has_immutable_values_{false};
+  bool uses_memory_{false};
+  bool reports_memory_keys_{false};
   kv::Secret secret_{};
   Budgets budgets_;
   std::shared_ptr<const Keyspace> keyspace_;

@@ -53,6 +53,8 @@ SharedState::SharedState(Limits initial_limits, Secrets namespace_secrets, std::
       secrets(std::move(namespace_secrets)),
       pidfd(open_pidfd(::getpid())),
       counters(workers) {
+  if (limits.has_memory_tier)
+    memory_tier = std::make_unique<memory::Tier>(counters.front().cell(Counter::memory_bytes_reclaimed));
   if (!pidfd)
     log_event(Level::warning, "pidfd_unavailable", {{"fix", "use Linux 5.3 or newer and allow pidfd_open"}});
 }
@@ -89,6 +91,10 @@ std::vector<std::pair<std::string, std::uint64_t>> collect_stats(const SharedSta
   stats.emplace_back("inline_bytes", state.inline_memory->used());
   stats.emplace_back("region_bytes", state.regions->used());
   stats.emplace_back("region_limit_bytes", state.regions->limit());
+  const memory::Tier* const tier = state.memory_tier.get();
+  stats.emplace_back("memory_tier_bytes", tier != nullptr ? tier->used_bytes() : 0);
+  stats.emplace_back("memory_tier_ready_bytes", tier != nullptr ? tier->ready_bytes() : 0);
+  stats.emplace_back("memory_tier_limit_bytes", tier != nullptr ? tier->capacity() : 0);
   return stats;
 }
 

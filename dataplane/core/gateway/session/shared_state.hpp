@@ -24,6 +24,7 @@
 #include "gateway/protocol/limits.hpp"
 #include "gateway/session/namespaces.hpp"
 #include "gateway/session/request_metrics.hpp"
+#include "memory/tier.hpp"
 
 namespace akv::gateway {
 
@@ -100,7 +101,8 @@ struct SharedState : Budgets {
   LocationHints hints;
   NamespaceTable namespaces;
   IncompatibleClients incompatible_clients;
-  std::vector<Counters> counters;  // per worker
+  std::vector<Counters> counters;             // per worker
+  std::unique_ptr<memory::Tier> memory_tier;  // null without Limits::has_memory_tier
   RequestLatency latency;
   NamespaceMetrics namespace_metrics;
   DeliveredBytes delivered_bytes;

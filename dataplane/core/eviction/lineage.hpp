@@ -9,7 +9,7 @@
 
 #include "base/bytes.hpp"
 
-namespace akv::softcard {
+namespace akv {
 
 // The first bytes of a key. A collision affects only the order of eviction.
 using ShortKey = std::array<std::byte, 6>;
@@ -48,4 +48,4 @@ static_assert(sizeof(Lineage) == 12);
   return lineage;
 }
 
-}  // namespace akv::softcard
+}  // namespace akv

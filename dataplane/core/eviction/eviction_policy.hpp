@@ -1,5 +1,5 @@
-// Chooses the values that a full card evicts, by the rules in docs/design/eviction.md. Performs no I/O and
-// reads no clock.
+// Chooses the values that a full software card or memory tier evicts, by the rules in
+// docs/design/eviction.md. Performs no I/O and reads no clock.
 #pragma once
 
 #include <chrono>
@@ -12,11 +12,11 @@
 #include <tuple>
 #include <vector>
 
+#include "eviction/eviction_age.hpp"
+#include "eviction/lineage.hpp"
 #include "nvme/kv.hpp"
-#include "softcard/store/eviction_age.hpp"
-#include "softcard/store/lineage.hpp"
 
-namespace akv::softcard {
+namespace akv {
 
 inline constexpr std::chrono::seconds kDefaultShareTimeout = std::chrono::hours(24);
 
@@ -32,10 +32,13 @@ class EvictionPolicy {
   static constexpr std::size_t kMaxNamespaces = 256;
 
   enum class Use : std::uint8_t { lookup, read };
+  // The treatment of values whose parent is absent.
+  enum class Orphans : std::uint8_t { evict_first, keep };
 
   // `expected_keys` sets the size of the hash table. The table never grows, because rehashing would stall the
   // card. A namespace's fair share protects only the values that were used within `share_timeout`.
-  EvictionPolicy(std::uint64_t expected_keys, std::chrono::seconds share_timeout);
+  EvictionPolicy(std::uint64_t expected_keys, std::chrono::seconds share_timeout,
+                 Orphans orphans = Orphans::evict_first);
 
   // Adds a value that occupies `bytes` (> 0) of the card. `key` must not be present. The value's parent may
   // be inserted later.
@@ -116,6 +119,7 @@ class EvictionPolicy {
   void release(Handle handle) noexcept;
 
   std::chrono::seconds share_timeout_;
+  Orphans orphans_;
   std::deque<Node> nodes_;
   Handle free_{kNone};
   std::vector<Handle> buckets_;                    // by ShortKey; the size is a power of two
@@ -128,4 +132,4 @@ class EvictionPolicy {
   EvictionAgeMeter age_meter_;
 };
 
-}  // namespace akv::softcard
+}  // namespace akv

@@ -1,4 +1,4 @@
-#include "softcard/store/eviction_policy.hpp"
+#include "eviction/eviction_policy.hpp"
 
 #include <algorithm>
 #include <bit>
@@ -8,7 +8,7 @@
 
 #include "base/bytes.hpp"
 
-namespace akv::softcard {
+namespace akv {
 namespace {
 
 // An orphan, a value whose parent is not on the card, is evicted first. The parent may be in transit, so the
@@ -39,8 +39,9 @@ std::uint64_t hash_seed() noexcept {
 
 }  // namespace
 
-EvictionPolicy::EvictionPolicy(std::uint64_t expected_keys, std::chrono::seconds share_timeout)
-    : share_timeout_(share_timeout), buckets_(std::bit_ceil(expected_keys), kNone) {}
+EvictionPolicy::EvictionPolicy(std::uint64_t expected_keys, std::chrono::seconds share_timeout,
+                               Orphans orphans)
+    : share_timeout_(share_timeout), orphans_(orphans), buckets_(std::bit_ceil(expected_keys), kNone) {}
 
 EvictionPolicy::Handle EvictionPolicy::insert(const nvme::KvKey& key, const Lineage& lineage,
                                               std::uint32_t bytes, Time now) noexcept {
@@ -152,7 +153,7 @@ EvictionPolicy::Handle EvictionPolicy::choose_victim(Time now) const noexcept {
 }
 
 EvictionPolicy::Candidate EvictionPolicy::candidate_of(const Namespace& space) const noexcept {
-  if (!space.placeholders.empty()) {
+  if (orphans_ == Orphans::evict_first && !space.placeholders.empty()) {
     const auto& [since, tie_break, handle] = *space.placeholders.begin();
     if (clock_ > since + bytes_ / kOrphanGraceDivisor)
       return {nodes_[handle].first_child, std::numeric_limits<std::uint64_t>::max()};
@@ -308,4 +309,4 @@ void EvictionPolicy::release(Handle handle) noexcept {
   node.next = std::exchange(free_, handle);
 }
 
-}  // namespace akv::softcard
+}  // namespace akv

@@ -7,7 +7,7 @@
 #include <optional>
 #include <vector>
 
-namespace akv::softcard {
+namespace akv {
 
 struct EvictionAge {
   // Size-weighted mean idle time of the values evicted in about the last minute.
@@ -62,4 +62,4 @@ class EvictionAgeMeter {
   Time last_eviction_;
 };
 
-}  // namespace akv::softcard
+}  // namespace akv

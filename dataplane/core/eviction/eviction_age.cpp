@@ -1,11 +1,11 @@
-#include "softcard/store/eviction_age.hpp"
+#include "eviction/eviction_age.hpp"
 
 #include <algorithm>
 #include <cmath>
 #include <cstddef>
 #include <iterator>
 
-namespace akv::softcard {
+namespace akv {
 namespace {
 
 using Seconds = std::chrono::duration<double>;
@@ -52,4 +52,4 @@ std::optional<EvictionAge> EvictionAgeMeter::age() const noexcept {
                      .lower_bound = recovered_bytes_ > bytes_ / 10};
 }
 
-}  // namespace akv::softcard
+}  // namespace akv

@@ -1,0 +1,51 @@
+#include "gateway/io/memory_fill.hpp"
+
+#include <utility>
+
+namespace akv::gateway {
+
+MemoryFill::MemoryFill(memory::Tier& tier, const WriteCounters& write_counters, const Keyspace& keyspace,
+                       const kv::EngineKey& key)
+    : tier_(tier),
+      write_counters_(write_counters),
+      card_key_(keyspace.keys.value_key(key)),
+      replacement_hash_(write_counters.replacement_hash(key)),
+      replacements_(write_counters.current(replacement_hash_)) {}
+
+// The bytes need no check here. If the client changes them meanwhile, they fail verification when read.
+void MemoryFill::capture(const kv::Envelope& first, std::span<const std::byte> value) {
+  value_ = tier_.allocate(value.size());
+  if (value_ == nullptr) return;
+  value_->write(value);
+  value_->envelope = first;
+}
+
+void MemoryFill::capture(const Keyspace& keyspace, const Entry& entry) {
+  std::shared_ptr<memory::Value> value = tier_.allocate(entry.buffer.size());
+  if (value == nullptr) return;
+  std::span<std::byte> stored = entry.buffer;
+  std::shared_ptr<HeapBuffer> ciphertext;
+  if (keyspace.encrypted()) {
+    ciphertext = HeapBuffer::make(*keyspace.heap, stored.size());
+    if (ciphertext == nullptr) return;
+    stored = ciphertext->bytes();
+  }
+  const auto key = keyspace.cipher ? keyspace.cipher->seal(entry.key, entry.buffer, stored) : entry.key;
+  if (!key) return;
+  value->envelope = {.key = *key,
+                     .namespace_id = keyspace.namespace_id,
+                     .total_length = static_cast<std::uint32_t>(stored.size()),
+                     .value_crc = value->write_and_checksum(stored)};
+  // Check the client after computing the checksum, because the client may die during the computation.
+  if (entry.confirm_source()) value_ = std::move(value);
+}
+
+void MemoryFill::publish(const kv::Link& link, std::uint64_t own_replacements) {
+  if (value_ == nullptr || !replacements_) return;
+  value_->envelope.link = link;
+  tier_.insert(card_key_, value_, [&] {
+    return write_counters_.current(replacement_hash_) == *replacements_ + own_replacements;
+  });
+}
+
+}  // namespace akv::gateway

@@ -1,0 +1,90 @@
+// The memory tier: recent values in the host's idle memory (docs/design/memory-tier.md).
+#pragma once
+
+#include <atomic>
+#include <cstddef>
+#include <cstdint>
+#include <functional>
+#include <map>
+#include <memory>
+#include <mutex>
+#include <thread>
+
+#include "eviction/eviction_policy.hpp"
+#include "kv/keys.hpp"
+#include "memory/page_pool.hpp"
+#include "memory/value.hpp"
+
+namespace akv::memory {
+
+// Holds values under their card keys. A card key depends on the namespace's secret and generation, so a
+// clear or a new secret makes the values unreachable, as on a card.
+//
+// The tier's own thread does all slow work: it faults pages in ahead of the fills, follows the capacity, and
+// finds the values that the kernel has reclaimed. Thread-safe. No Value may outlive the tier.
+class Tier {
+ public:
+  using Use = EvictionPolicy::Use;
+
+  // The capacity starts at 0. Adds the size of each value that the kernel took to `reclaimed_bytes`. Throws
+  // std::system_error.
+  explicit Tier(std::atomic<std::uint64_t>& reclaimed_bytes);
+  ~Tier();
+  Tier(const Tier&) = delete;
+  Tier& operator=(const Tier&) = delete;
+
+  // Does not block. Call it about once a second, because it also starts a search for reclaimed pages.
+  void set_capacity(std::uint64_t bytes);
+  // Starts to keep pages ready. A gateway that never has a client thus takes no memory.
+  void expect_values();
+
+  // Returns the value and counts a use of it, or returns null if the value is absent or was reclaimed.
+  [[nodiscard]] std::shared_ptr<const Value> find(const kv::CardKey& key, Use use);
+  // Returns memory for a new value, and evicts other values if necessary. Never waits for a page fault, but
+  // returns null if too few pages are ready.
+  [[nodiscard]] std::shared_ptr<Value> allocate(std::size_t bytes);
+  // Adds a value, unless the key is present or `is_current` returns false. No erase() can run between that
+  // call and the insertion.
+  void insert(const kv::CardKey& key, std::shared_ptr<const Value> value,
+              const std::function<bool()>& is_current);
+  // Removes the key. With `damaged`, only that value is removed, and it counts as reclaimed.
+  void erase(const kv::CardKey& key, const Value* damaged = nullptr);
+
+  [[nodiscard]] std::uint64_t capacity() const noexcept { return capacity_; }
+  [[nodiscard]] std::uint64_t used_bytes() const noexcept { return pool_.used_bytes(); }
+  [[nodiscard]] std::uint64_t ready_bytes() const { return pool_.ready_bytes(); }
+
+ private:
+  struct Stored {
+    std::shared_ptr<const Value> value;
+    EvictionPolicy::Handle handle{EvictionPolicy::kNone};
+  };
+
+  [[nodiscard]] std::uint64_t value_limit() const noexcept;
+  [[nodiscard]] bool evict();
+  void wake();
+
+  // These methods run on the tier's thread. Each step returns true if another step may be useful.
+  void run();
+  [[nodiscard]] bool drop_reclaimed_values();
+  [[nodiscard]] bool drop_reclaimed_pages();
+  [[nodiscard]] bool resize();
+
+  std::atomic<std::uint64_t>& reclaimed_bytes_;
+  std::atomic<std::uint64_t> capacity_{0};
+  std::atomic<std::uint64_t> demand_{0};  // grows with each fill, and sets the reserve of ready pages
+  std::atomic<bool> must_check_pages_{false};
+  std::atomic<bool> stopping_{false};
+  PagePool pool_;
+
+  std::mutex
+      mutex_;  // A Value must be destroyed without this lock, because its destructor makes system calls.
+  std::map<kv::CardKey, Stored> values_;
+  EvictionPolicy policy_;
+  kv::CardKey last_checked_{};
+
+  std::atomic<bool> has_work_{false};
+  std::thread thread_;
+};
+
+}  // namespace akv::memory

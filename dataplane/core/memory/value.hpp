@@ -1,0 +1,44 @@
+// One value of the memory tier.
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+#include <span>
+#include <vector>
+
+#include "kv/envelope.hpp"
+#include "memory/page_pool.hpp"
+
+namespace akv::memory {
+
+// A whole value as a card would store it, so the value of an encrypted namespace is ciphertext. The kernel
+// may zero any page at any time, so every read is verified. Immutable once it is in the tier.
+class Value {
+ public:
+  // Owns `extents`, which came from `pool`.
+  Value(PagePool& pool, std::vector<Extent> extents) noexcept;
+  ~Value();
+  Value(const Value&) = delete;
+  Value& operator=(const Value&) = delete;
+
+  void write(std::span<const std::byte> bytes) noexcept;
+  // Like write(), and returns the CRC-32C of `bytes`.
+  [[nodiscard]] std::uint32_t write_and_checksum(std::span<const std::byte> bytes) noexcept;
+  // Copies the value to `target`, which has envelope.total_length bytes. Returns false if the copy does not
+  // have the envelope's checksum.
+  [[nodiscard]] bool read(std::span<std::byte> target) const noexcept;
+
+  // Returns true if the kernel has reclaimed a page of the value.
+  [[nodiscard]] bool is_reclaimed() const noexcept;
+  // Like is_reclaimed(), but checks only the first extent, which bounds the cost of a lookup.
+  [[nodiscard]] bool seems_reclaimed() const noexcept { return !is_resident(extents_.front()); }
+  [[nodiscard]] std::uint32_t allocated_bytes() const noexcept;
+
+  kv::Envelope envelope;
+
+ private:
+  PagePool& pool_;
+  std::vector<Extent> extents_;
+};
+
+}  // namespace akv::memory
