@@ -75,6 +75,10 @@ class Call:
 
     def own_keys(self) -> bytes:
         """See `Request.own_keys`."""
+
+    def memory_keys(self) -> bytes:
+        """See `Request.memory_keys`."""
+
     def text(self) -> bytes:
         """Return the body of the STATS reply, or empty bytes if there was no reply. The call must be done."""
 

@@ -64,6 +64,11 @@ class Client:
         return self._transport.connected()
 
     @property
+    def has_memory_tier(self) -> bool:
+        """True if this client has set `immutable_values`, and its latest gateway has a memory tier."""
+        return self._thread.has_memory_tier
+
+    @property
     def counters(self) -> dict[str, int]:
         """A snapshot of this client's counts of sessions, failures and values per transfer path, by name."""
         return dict(self._transport.counters())
@@ -166,10 +171,18 @@ class Client:
         *,
         anchor: Key | None = None,
         trailing: bool = False,
+        memory_only: bool = False,
         timeout: float | None = None,
     ) -> Request[list[Status]]:
-        """Start `put` without blocking. Do not modify the buffers until the request is released."""
+        """Start `put` without blocking. Do not modify the buffers until the request is released.
+
+        With `memory_only`, the request waits for no card, and every result is NOT_STORED. If the client
+        `has_memory_tier`, the values enter that tier. If there is also an `anchor`, the gateway tries to
+        store them on the anchor's card later.
+        """
         flags = wire.TRAILING if trailing else 0
+        if memory_only:
+            flags |= wire.MEMORY_ONLY
         call = calls.make_call(
             wire.PUT, keys, self._timeout(timeout), buffers, prefix=prefix, anchor=anchor, flags=flags
         )

@@ -26,6 +26,9 @@ class ClientConfig:
         timeout: Default timeout of a call in seconds.
         arena_bytes: Size of the shared memory to request for copying buffers that are not in a region. The
             gateway may grant less. With 0, or over TCP, those buffers are sent through the socket.
+        immutable_values: A promise that the value of a key never changes, as if the key were its hash.
+            If other gateways share its cards, a gateway serves only such clients from its memory tier, which
+            does not notice when another gateway replaces or deletes a value.
         strict: Raise `ClientError` on gateway failures instead of reporting misses.
         connect_timeout: Seconds allowed for one connection attempt, including the handshake.
         unresponsive_timeout: The client reconnects if the gateway stays silent for this many seconds after a
@@ -39,6 +42,7 @@ class ClientConfig:
     secret: bytes | None = field(default=None, repr=False)
     timeout: float = 6.0
     arena_bytes: int = 256 << 20
+    immutable_values: bool = False
     strict: bool = False
     connect_timeout: float = 5.0
     unresponsive_timeout: float = 10.0

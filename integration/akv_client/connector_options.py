@@ -94,7 +94,14 @@ class ConnectorOptions:
         """
         secret = bytes.fromhex(Path(self.secret_file).read_text()) if self.secret_file else None
         tcp = {"host": "localhost", "port": self.port} if self.port else {}
-        return connect(self.socket, namespace=self.namespace, secret=secret, arena_bytes=arena_bytes, **tcp)
+        return connect(
+            self.socket,
+            namespace=self.namespace,
+            secret=secret,
+            arena_bytes=arena_bytes,
+            immutable_values=True,
+            **tcp,
+        )
 
 
 @dataclass(frozen=True)
@@ -126,8 +133,8 @@ def parse_options(values: Mapping[str, Any]) -> tuple[OffloadOptions, ConnectorO
     """
     if "cpu_bytes_to_use" in values:
         raise ValueError(
-            "'cpu_bytes_to_use' is an option of vLLM's own CPU tier, and not of akv; for a cache in host "
-            "memory, give `akv run` vLLM's flag --kv-offloading-size"
+            "'cpu_bytes_to_use' is an option of vLLM's own CPU tier, and not of akv; remove it, because "
+            "akv uses the host's idle memory by default"
         )
     types: dict[str, object] = {field.name: type(field.default) for field in fields(OffloadOptions)}
     common_names = [field.name for field in fields(ConnectorOptions)]

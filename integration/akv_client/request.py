@@ -7,6 +7,7 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 from akv_client._native import Call
 from akv_client._transport.calls import raise_error
+from akv_client.values import MEMORY_CARD
 
 _T = TypeVar("_T")
 
@@ -42,9 +43,13 @@ class Request(Generic[_T]):
         """The id of the card that has the last key found by a lookup, or the card of the lookup's `anchor`.
 
         A card has the same id on all gateways. The id is 0 if there is no such card, or the request is not
-        done. The keys in `own_keys` count only if the lookup found no other key.
+        done. The keys in `own_keys` count only if the lookup found no other key. If the memory tier has all
+        keys that were found, the id is `MEMORY_CARD`.
         """
-        return self._call.card() or self.own_card
+        if card := self._call.card():
+            return card
+        is_in_memory = any(self.memory_keys) and self.own_keys in (b"", self.memory_keys)
+        return MEMORY_CARD if is_in_memory else self.own_card
 
     @property
     def own_card(self) -> int:
@@ -53,8 +58,13 @@ class Request(Generic[_T]):
 
     @property
     def own_keys(self) -> bytes:
-        """Per key of a lookup, 1 if one of the gateway's `own_cards` has it. Empty if `own_card` is 0."""
+        """Per key of a lookup, 1 if the memory tier or an own card has it. Empty if `own_card` is 0."""
         return self._call.own_keys()
+
+    @property
+    def memory_keys(self) -> bytes:
+        """Per key of a lookup without `anchor`, 1 if the memory tier has it. Empty if the tier is unused."""
+        return self._call.memory_keys()
 
     def result(self) -> _T:
         """Wait until the request is done, at most for its timeout, and return the blocking call's result.

@@ -12,6 +12,9 @@ Buffer: TypeAlias = Any
 Value: TypeAlias = Buffer | list[Buffer] | tuple[Buffer, ...]
 """A contiguous buffer or CPU tensor, or a list of them that is stored as their concatenation."""
 
+MEMORY_CARD = 0xFFFFFFFF
+"""Stands for the gateway's memory tier wherever a card's id is expected. No card has this id."""
+
 
 class Status(IntEnum):
     """Outcome of reading or writing one key.

@@ -16,9 +16,10 @@ FEATURE_REGIONS = 2
 FEATURE_PIDFD = 4
 FEATURE_RELEASE_SOCKET = 8
 FEATURE_FENCE = 16
+FEATURE_IMMUTABLE_VALUES = 32
 NONCE_BYTES = 32
 
-_VERSION = 2
+_VERSION = 3
 _MAX_FRAME = 2 << 30  # Keeps the length of any request, with its prefix, within 32 bits.
 _REQUEST = struct.Struct("<HHHBBQ32s32sH")
 _REPLY = struct.Struct("<H2xIQIIIIII8x32s")
@@ -72,6 +73,8 @@ class Handshake:
             self._features = FEATURE_REGIONS | FEATURE_PIDFD | FEATURE_RELEASE_SOCKET | FEATURE_FENCE
             if config.arena_bytes:
                 self._features |= FEATURE_ARENA
+        if config.immutable_values:
+            self._features |= FEATURE_IMMUTABLE_VALUES
 
     def hello(self) -> bytes:
         """Return the next HELLO frame, with its header."""

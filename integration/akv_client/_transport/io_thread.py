@@ -20,6 +20,7 @@ from akv_client._native import Transport
 from akv_client._protocol import wire
 from akv_client._protocol.handshake import (
     FEATURE_FENCE,
+    FEATURE_IMMUTABLE_VALUES,
     FEATURE_PIDFD,
     FEATURE_REGIONS,
     FEATURE_RELEASE_SOCKET,
@@ -57,6 +58,7 @@ class IoThread:
     Attributes:
         transport: Accepts calls at any time, and fails them immediately while there is no session.
         first_attempt: Set once the first connection attempt has succeeded or failed.
+        has_memory_tier: See `Client.has_memory_tier`.
     """
 
     def __init__(self, config: ClientConfig) -> None:
@@ -65,6 +67,7 @@ class IoThread:
         self._location = " or ".join(map(str, self._addresses))
         self.transport = Transport(os.fsencode(self._location), config.timeout, config.unresponsive_timeout)
         self.first_attempt = threading.Event()
+        self.has_memory_tier = False
         self._regions: dict[Region, SharedFile] = {}
         self._socket: socket.socket | None = None
         self._borrowed = ExitStack()  # The socket and the arena, which must outlive their session.
@@ -226,6 +229,7 @@ class IoThread:
             raise ProtocolError(
                 f"HELLO reply grants features {limits.features:#x} but has {len(fds)} descriptors"
             )
+        self.has_memory_tier = bool(limits.features & FEATURE_IMMUTABLE_VALUES)
         mapping = (
             self._borrowed.enter_context(map_arena(fds[0], limits.arena_bytes)) if limits.arena_bytes else b""
         )

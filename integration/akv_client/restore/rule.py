@@ -4,8 +4,9 @@ If the card's throughput has not been measured recently, the hit starts to load,
 throughput. Once a measurement exists, a `Verdict` compares the remaining load time with the cost of
 recomputing. A hit that was accepted for loading is evaluated again only if its card slows down.
 
-A hit may begin on the server's own card and continue on a peer. Its *local prefix* and its rest are then read
-one after the other, and each is evaluated with the throughput of its card. See docs/design/overload.md.
+A hit may begin in the gateway's memory tier, continue on the server's own card, and end on a peer. These
+*parts* are read one after the other, and each is evaluated with the throughput of its card. The memory tier
+counts as a card with a queue of its own. See docs/design/overload.md.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ import threading
 import time
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import contextmanager
-from itertools import takewhile
+from itertools import accumulate, takewhile
 from typing import Any, NoReturn
 
 import sglang
@@ -37,16 +37,16 @@ from akv_client.sglang.hicache_hooks import install_hooks
 from akv_client.sglang.page_identity import check_settings, describe_model, describe_rank
 from akv_client.sglang.pages import HostPages
 from akv_client.sglang.restore.load_planner import PlannedLoad
-from akv_client.sglang.restore.prefetch import NO_LOCAL_PREFIX, LocalPrefix, Miss, Prefetch
+from akv_client.sglang.restore.prefetch import LocalPrefix, Miss, Prefetch
 from akv_client.sglang.restore.prefetcher import Prefetcher
 from akv_client.sglang.restore.turns import Turns
 from akv_client.sglang.verification import VerificationReporter
 from akv_client.sglang.weights import weight_tagger
 from akv_client.transfer.block_store import BlockStore
-from akv_client.transfer.card_queue import Direction, Outcome, Transfer
+from akv_client.transfer.card_queue import Direction, Outcome
 from akv_client.transfer.gateway import Block, Reply, block_size
 from akv_client.transfer.parts import Part
-from akv_client.values import LoadMiss
+from akv_client.values import MEMORY_CARD, LoadMiss
 
 logger = logging.getLogger(__name__)
 
@@ -87,17 +87,17 @@ class _ThreadState(threading.local):
 
     Attributes:
         card: The card of the thread's last lookup.
-        local_prefix: The local prefix of that lookup's hit, if the hit continues on a peer.
+        local_prefixes: The starts of that lookup's hit that are nearer than `card`.
         only_pages: If not None, the thread's lookups stop at the first page that is not among these.
         prefetch: The hit that the thread loads.
         planned_pools: The pools that the `PlannedLoad` of `prefetch` covers.
         will_store: SGLang will store the pages of `planned_pools` after the prefill.
-        on_local_prefix: Called when a pool's part of the local prefix of `prefetch` has arrived.
+        on_local_prefix: Called when a pool's part of a local prefix of `prefetch` has arrived.
         found_gap: The thread has stored pages of a prompt whose earlier pages are not all on the card.
     """
 
     card = 0
-    local_prefix = NO_LOCAL_PREFIX
+    local_prefixes: tuple[LocalPrefix, ...] = ()
     only_pages: frozenset[str] | None = None
     prefetch: Prefetch | None = None
     planned_pools: Sequence[str] = ()
@@ -246,7 +246,7 @@ class AkvStorage(hicache.HiCacheStorage):
         """
         deadline = time.monotonic() + self._options.lookup_timeout
         self._thread.card = 0
-        self._thread.local_prefix = NO_LOCAL_PREFIX
+        self._thread.local_prefixes = ()
         if self._thread.only_pages is not None:
             keys = list(takewhile(self._thread.only_pages.__contains__, keys))
         hashes = self._hashes(keys)
@@ -281,18 +281,28 @@ class AkvStorage(hicache.HiCacheStorage):
     def _locate_hit(
         self, pages: Sequence[str], kv: Reply[int], others: Sequence[tuple[PoolTransfer, Reply[list[bool]]]]
     ) -> None:
-        """Set the thread's `card` and `local_prefix` from the lookups of the KV pool and the other pools."""
-        card = kv.other_card
-        own_lengths = set(range(kv.own_prefix // len(self._pools[_KV].parts) + 1))
-        for transfer, reply in others:
-            card = card or reply.other_card
-            own_lengths &= self._lengths_in_pool(transfer, reply.own_keys)
-        own_hit = max(own_lengths, default=0)
-        if own_hit < len(pages):
-            self._thread.card = card
-            self._thread.local_prefix = LocalPrefix(kv.own_card, frozenset(pages[:own_hit]))
-        else:
-            self._thread.card = kv.own_card
+        """Set the thread's `card` and `local_prefixes` from the lookups of all pools."""
+
+        def restorable(flags_of: Callable[[Reply[Any]], bytes]) -> int:
+            lengths = set(range(sum(takewhile(bool, flags_of(kv))) // len(self._pools[_KV].parts) + 1))
+            for transfer, reply in others:
+                lengths &= self._lengths_in_pool(transfer, flags_of(reply))
+            return max(lengths, default=0)
+
+        local_hits = (
+            (MEMORY_CARD, restorable(lambda reply: reply.memory_keys)),
+            (kv.own_card, restorable(lambda reply: reply.own_keys)),
+        )
+        replies: list[Reply[Any]] = [kv, *(reply for _, reply in others)]
+        self._thread.card = next((reply.other_card for reply in replies if reply.other_card), 0)
+        covered = 0
+        for card, count in local_hits:
+            if count >= len(pages):
+                self._thread.card = card
+                return
+            if count > covered:
+                self._thread.local_prefixes += (LocalPrefix(card, frozenset(pages[:count])),)
+                covered = count
 
     def batch_get_v1(self, keys: list[str], host_indices: torch.Tensor, extra_info: Any = None) -> list[bool]:
         """Load pages of the KV pool, as `batch_get_v2` does."""
@@ -369,7 +379,7 @@ class AkvStorage(hicache.HiCacheStorage):
 
     def last_hit(self, tokens: int) -> Prefetch:
         """Return a `Prefetch` of `tokens` tokens on the cards of the calling thread's last lookup."""
-        return Prefetch(tokens, self._thread.card, local_prefix=self._thread.local_prefix)
+        return Prefetch(tokens, self._thread.card, local_prefixes=self._thread.local_prefixes)
 
     def plan_load(
         self,
@@ -395,16 +405,12 @@ class AkvStorage(hicache.HiCacheStorage):
         page_size = self._pools[_KV].page_size
         span = range(start, start + len(pages) * page_size)
         may_decline = not (is_forced or self._options.always_load or self.is_decode_server)
-
-        def create_transfer(card: int, count: int) -> Transfer:
-            return self._store.create_load(card, count * page_bytes, count * page_size)
-
-        own_count = len(prefetch.local_prefix.pages.intersection(pages))
-        own = create_transfer(prefetch.local_prefix.card, own_count) if own_count else None
-        if own and own_count == len(pages):  # SGLang has shortened the hit.
-            return PlannedLoad(own, span, is_divisible, may_decline)
-        rest = create_transfer(prefetch.card, len(pages) - own_count)
-        return PlannedLoad(rest, span, is_divisible, may_decline, own)
+        counts = prefetch.count_pages(pages) or {prefetch.card: 0}
+        *nearer, last = (
+            self._store.create_load(card, count * page_bytes, count * page_size)
+            for card, count in counts.items()
+        )
+        return PlannedLoad(last, span, is_divisible, may_decline, tuple(nearer))
 
     @contextmanager
     def loading(
@@ -418,7 +424,7 @@ class AkvStorage(hicache.HiCacheStorage):
         """Attribute this thread's loads of `pools` to a started prefetch, and end the prefetch on exit.
 
         With `will_store`, the gateway keeps no copy of a peer's pages, because SGLang will store them later.
-        `on_local_prefix` is called when a pool's local prefix has arrived, before the load waits for a peer.
+        `on_local_prefix` is called when a pool's local prefix has arrived, before the next card is read.
         """
         self._thread.prefetch = prefetch
         self._thread.planned_pools = pools
@@ -502,9 +508,9 @@ class AkvStorage(hicache.HiCacheStorage):
         done = 0
         slots = transfer.host_indices.reshape(len(transfer.keys), pages.page_size)
         batch_pages = guard.batch_pages if guard else hicache.STORAGE_BATCH_SIZE
-        own_count = len(prefetch.local_prefix.pages.intersection(transfer.keys)) if prefetch else 0
-        batches = (*slots[:own_count].split(batch_pages), *slots[own_count:].split(batch_pages))
-        for batch in filter(len, batches):
+        counts = list(prefetch.count_pages(transfer.keys).values()) if prefetch else [len(transfer.keys)]
+        prefix_ends = list(accumulate(counts[:-1]))
+        for batch in (batch for on_card in slots.split(counts) for batch in on_card.split(batch_pages)):
             may_start = self.prefetcher.wait_for_turn(prefetch) if prefetch else time.monotonic() < deadline
             if not may_start:
                 return done, Outcome.SHED
@@ -513,7 +519,7 @@ class AkvStorage(hicache.HiCacheStorage):
             done += succeeded
             if succeeded < len(batch):
                 return done, outcome
-            if done == own_count < len(transfer.keys) and self._thread.on_local_prefix:
+            if done in prefix_ends and self._thread.on_local_prefix:
                 self._thread.on_local_prefix()
         return done, Outcome.COMPLETE
 
@@ -552,8 +558,8 @@ class AkvStorage(hicache.HiCacheStorage):
     ) -> tuple[int, Outcome]:
         prefetch = self._planned_prefetch(transfer)
         if prefetch and prefetch.load:
-            is_own = transfer.keys[wanted[0]] in prefetch.local_prefix.pages
-            load = prefetch.load.transfers[0] if is_own else prefetch.load.transfer
+            card = prefetch.card_of(transfer.keys[wanted[0]])
+            load = next((each for each in prefetch.load.nearer if each.card == card), prefetch.load.transfer)
         else:
             # Sliding windows and recurrent states load after the KV pages. Their loads are never declined,
             # because the KV pages would be useless without them.

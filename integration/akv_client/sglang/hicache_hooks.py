@@ -263,7 +263,7 @@ def _settle(finish: Callable[..., None], tree: Any, handle: Any, fulfilled_token
         entry = tree.ongoing_prefetch.get(handle)
         if entry and reason in (SHORT_LOAD, DEADLINE) and not _is_divisible(entry.operation):
             prefetch = getattr(entry.operation, "akv_prefetch", Prefetch(0))
-            backend.turns.fall_back(handle, prefetch.local_prefix.pages)
+            backend.turns.fall_back(handle, prefetch.fallback_pages)
     finish(tree, handle, fulfilled_tokens, reason)
 
 

@@ -173,6 +173,8 @@ class BlockStore:
         dropped, and so is a store that waits for more than `MAX_STORE_WAIT`. The buffers must not change
         until this method has returned and `is_busy` is False.
 
+        The gateway's memory tier gets all of the blocks, including those that are stored or dropped.
+
         Args:
             hashes: The hashes of the prompt's blocks, from its start to the last one to store.
             parts: All of the writer's parts by name, including those that have no new block.
@@ -184,6 +186,10 @@ class BlockStore:
             The outcome, and the position in `hashes` before which all offered blocks are on the card.
         """
         return await self._writer.store(hashes, parts, allow_gaps)
+
+    def shed_stores(self) -> None:
+        """Make all unfinished stores stop waiting for their cards. Only a task may call this method."""
+        self._writer.shed()
 
     def stored_until(self, hashes: Sequence[bytes]) -> Mapping[bytes, int]:
         """Return the `Dialog.stored_until` of a prompt's recent stores. Only a task may call this method."""

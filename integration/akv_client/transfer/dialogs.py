@@ -57,7 +57,7 @@ class Placement:
     Attributes:
         stored: The positions that need not be written.
         is_local: The gateway has searched only its own server's cards.
-        elsewhere: Positions that `Dialogs.find_elsewhere` found on other servers.
+        elsewhere: Positions that `Dialogs.find_elsewhere` found on other servers or in the memory tier.
     """
 
     card: int
@@ -137,11 +137,12 @@ class Dialogs:
     async def find_elsewhere(
         self, hashes: Sequence[bytes], parts: Mapping[bytes, Part], placement: Placement
     ) -> None:
-        """Search other servers for the holes of a local placement, and update `placement.elsewhere`.
+        """Search other servers and the memory tier for a placement's holes, and update its `elsewhere`.
 
-        New blocks can then be stored although the copy of their prefix is unfinished or was shed.
+        New blocks can then be stored although their prefix has not reached the card, or has left it.
         """
-        holes = placement.holes(parts) if placement.is_local else {}
+        has_other_sources = placement.is_local or self._gateway.client.has_memory_tier
+        holes = placement.holes(parts) if has_other_sources else {}
         if not holes:
             return
         keys = [part_key(hashes[position], name) for name, position in holes.items()]

@@ -16,6 +16,7 @@ from akv_client.client import Client
 from akv_client.request import Request
 from akv_client.transfer.stats import Stats
 from akv_client.transfer.tasks import completion
+from akv_client.values import MEMORY_CARD
 
 logger = logging.getLogger(__name__)
 
@@ -54,6 +55,7 @@ class Reply(Generic[_T]):
         timed_out: The gateway may have stopped at its deadline, so that `value` is partial.
         own_card: See `Request.own_card`.
         own_keys: See `Request.own_keys`.
+        memory_keys: See `Request.memory_keys`.
     """
 
     value: _T
@@ -61,15 +63,16 @@ class Reply(Generic[_T]):
     timed_out: bool = False
     own_card: int = 0
     own_keys: bytes = b""
+    memory_keys: bytes = b""
 
     @property
     def other_card(self) -> int:
-        """`card`, or 0 if the lookup found keys only on the gateway's own cards."""
-        return 0 if self.card == self.own_card else self.card
+        """`card`, or 0 if the lookup found keys only in memory and on the gateway's own cards."""
+        return 0 if self.card in (self.own_card, MEMORY_CARD) else self.card
 
     @property
     def own_prefix(self) -> int:
-        """The number of leading keys that the gateway's own cards have."""
+        """The number of leading keys that the memory tier or the gateway's own cards have."""
         return sum(takewhile(bool, self.own_keys))
 
 
@@ -109,7 +112,9 @@ class Gateway:
                 seconds = time.monotonic() - started
                 self.stats.record(f"{operation}_seconds", seconds)
                 timed_out = seconds >= timeout * _TIMED_OUT_FRACTION
-                reply = Reply(value, request.card, timed_out, request.own_card, request.own_keys)
+                reply = Reply(
+                    value, request.card, timed_out, request.own_card, request.own_keys, request.memory_keys
+                )
                 answered = seconds < timeout and self.client.connected
         if operation == "lookup" and not answered:
             self.stats.record("lookup_failures", 1)

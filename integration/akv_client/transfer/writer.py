@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import math
 import time
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import compress
 from typing import NamedTuple
 
@@ -15,6 +17,7 @@ from akv_client.request import Request
 from akv_client.transfer.card_queue import Outcome, Transfer
 from akv_client.transfer.dialogs import Dialog, Dialogs, Placement, is_prefix
 from akv_client.transfer.gateway import Gateway, block_size
+from akv_client.transfer.memory_tier import keep_in_memory
 from akv_client.transfer.parts import Part, round_ends
 from akv_client.transfer.runner import TransferRunner
 from akv_client.transfer.tasks import completion
@@ -54,6 +57,11 @@ class _Store:
         chained: The positions of the store's blocks that later blocks depend on. Sliding windows and
             recurrent states are not included.
         end: As in `StoreResult`.
+        on_card: By part name, the positions that the card had before this store wrote any.
+        written: By part name, the positions that this store has written.
+        transfer: The latest round of writes.
+        is_shed: `Writer.shed` has dropped the store.
+        wakeup: Completing this future makes the store check whether it must still wait for another store.
     """
 
     hashes: Sequence[bytes]
@@ -63,8 +71,23 @@ class _Store:
     allow_gaps: bool
     queued_at: float
     end: int = 0
-    has_written: bool = False
+    on_card: dict[bytes, set[int]] = field(default_factory=lambda: defaultdict(set))
+    written: dict[bytes, set[int]] = field(default_factory=lambda: defaultdict(set))
+    transfer: Transfer | None = None
+    is_shed: bool = False
+    wakeup: Future[None] = field(default_factory=Future)
     finished: Future[None] = field(default_factory=Future)
+
+    def wake(self) -> None:
+        if not self.wakeup.done():
+            self.wakeup.set_result(None)
+
+    async def wait_for(self, earlier: _Store) -> None:
+        """Wait until an earlier store has finished, or this store is shed."""
+        earlier.finished.add_done_callback(lambda _: self.wake())
+        while not earlier.finished.done() and not self.is_shed:
+            self.wakeup = Future()
+            await completion(self.wakeup)
 
     @property
     def completes_checkpoint(self) -> bool:
@@ -92,6 +115,7 @@ class Writer:
     """
 
     def __init__(self, gateway: Gateway, runner: TransferRunner, dialogs: Dialogs) -> None:
+        self._gateway = gateway
         self._client = gateway.client
         self._runner = runner
         self._dialogs = dialogs
@@ -107,18 +131,41 @@ class Writer:
         store = _Store(hashes, parts, self._dialogs.find(hashes), chained, allow_gaps, time.monotonic())
         self._stores.append(store)
         try:
-            for earlier in [other for other in self._stores[:-1] if is_prefix(other.hashes, hashes)]:
-                if not earlier.finished.done():
-                    await completion(earlier.finished)
-            if self._is_behind_hole(store):
-                return StoreResult(Outcome.SHED, 0)
-            outcome = await self._run(store)
-            self._update_hole(store, outcome)
-            behind_gap = allow_gaps and outcome is Outcome.COMPLETE and store.is_behind_gap
-            return StoreResult(outcome, store.end, behind_gap)
+            result = await self._store_on_card(store)
+            return await self._store_in_memory(store, result) if self._client.has_memory_tier else result
         finally:
             self._stores.remove(store)
             store.finished.set_result(None)
+
+    def shed(self) -> None:
+        """See `BlockStore.shed_stores`."""
+        for store in self._stores:
+            store.is_shed = True
+            store.wake()
+            if store.transfer:
+                self._runner.cancel(store.transfer)
+
+    async def _store_on_card(self, store: _Store) -> StoreResult:
+        for earlier in [other for other in self._stores[:-1] if is_prefix(other.hashes, store.hashes)]:
+            await store.wait_for(earlier)
+        if store.is_shed or self._is_behind_hole(store):
+            return StoreResult(Outcome.SHED, 0)
+        outcome = await self._run(store)
+        self._update_hole(store, outcome)
+        behind_gap = store.allow_gaps and outcome is Outcome.COMPLETE and store.is_behind_gap
+        return StoreResult(outcome, store.end, behind_gap)
+
+    async def _store_in_memory(self, store: _Store, result: StoreResult) -> StoreResult:
+        """Give the memory tier the blocks that no write has brought there, and return the store's result."""
+        for name, part in store.parts.items():
+            unwritten = part.blocks.keys() - store.written[name]
+            keep = partial(keep_in_memory, self._gateway, store.hashes, name, part)
+            await keep(unwritten & store.on_card[name], write_later=False)
+            await keep(unwritten - store.on_card[name], write_later=True)
+        # The caller of a complete store may reuse its buffers at once, while a hung gateway could read them.
+        buffers = [block for part in store.parts.values() for block in part.blocks.values()]
+        is_unsafe = result.complete and self._gateway.is_busy(buffers)
+        return StoreResult(Outcome.FAILED, 0) if is_unsafe else result
 
     def _is_behind_hole(self, store: _Store) -> bool:
         dialog = store.dialog
@@ -138,11 +185,12 @@ class Writer:
             dialog.hole_expiry = -math.inf
 
     async def _run(self, store: _Store) -> Outcome:
-        while True:
+        while not store.is_shed:
             earlier = self._stores[: self._stores.index(store)]
             placement = await self._dialogs.place(store.dialog, store.hashes, store.parts)
             if placement is None:
                 return Outcome.FAILED
+            store.on_card.update({name: stored.copy() for name, stored in placement.stored.items()})
             await self._dialogs.find_elsewhere(store.hashes, store.parts, placement)
             hole = min(placement.holes(store.parts).values(), default=len(store.hashes))
             # If an earlier store of another dialog with the same prefix is about to write the missing block,
@@ -152,7 +200,8 @@ class Writer:
                 outcome = await self._write(store, placement, len(store.hashes) if store.allow_gaps else hole)
                 self._dialogs.record(store.dialog, store.parts, placement)
                 return outcome
-            await completion(fillers[0].finished)
+            await store.wait_for(fillers[0])
+        return Outcome.SHED
 
     def _fills(self, store: _Store, hashes: Sequence[bytes], position: int) -> bool:
         is_offered = position < len(hashes) and position in store.chained
@@ -178,13 +227,15 @@ class Writer:
     async def _write_round(
         self, store: _Store, placement: Placement, to_write: Mapping[bytes, list[int]]
     ) -> Outcome:
+        if store.is_shed:
+            return Outcome.SHED
         size = sum(block_size(store.parts[name].blocks[at]) for name in to_write for at in to_write[name])
-        is_first = not store.has_written
+        is_first = store.transfer is None
         queued_at = store.queued_at if is_first else time.monotonic()
         transfer = Transfer("store", placement.card, size, MAX_STORE_WAIT, queued_at)
         if not store.completes_checkpoint:
             transfer.start_deadline = queued_at + MAX_STORE_WAIT
-        store.has_written = True
+        store.transfer = transfer
 
         results = {
             name: self._put(store, transfer, name, positions, placement.stored[name], is_first)
@@ -192,8 +243,8 @@ class Writer:
             if positions
         }
         for name, result in results.items():
-            written = await completion(result)
-            placement.stored[name].update(compress(to_write[name], written))
+            store.written[name].update(compress(to_write[name], await completion(result)))
+            placement.stored[name].update(store.written[name])
         assert transfer.outcome is not None
         return transfer.outcome
 

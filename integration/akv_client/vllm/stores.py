@@ -6,7 +6,8 @@ blocks and calls the connector within a step.
 
 A store is overdue if its blocks were computed two steps ago and the workers have not reported their copies,
 usually because no staging buffer is free. Once overdue stores have used up the engine's `WaitCredit`, all
-stores are cancelled whenever the engine is short of blocks. A cancelled store still takes the free buffers.
+stores are cancelled whenever the engine is short of blocks. A cancelled store still takes the free buffers,
+and tries to give its other blocks to the memory tier.
 """
 
 from __future__ import annotations
@@ -173,6 +174,10 @@ class Stores:
         checkpoint = found.own_hit if found.own_card else found.hit
         # Chunks that the request computes are stored even if another server has them.
         prefix = max(local_prefix, min(found.prefix, cached))
+        if self._store.client.has_memory_tier:  # They also enter the memory tier even if a card has them.
+            prefix = min(prefix, found.memory_prefix(cached))
+            if start < found.hit and found.memory_limit < found.hit:
+                checkpoint = 0
         self._sources[keys.request.request_id] = _Source(
             keys, tables, limit, prefix, checkpoint, start, cached - 1, range(local_prefix, prefix)
         )

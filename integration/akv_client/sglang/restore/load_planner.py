@@ -24,27 +24,27 @@ class PlannedLoad:
     """The load of one hit.
 
     Attributes:
-        transfer: The transfer of the hit's bytes after `local_prefix`. The bytes arrive in prompt order.
+        transfer: The transfer of the hit's bytes after those of `nearer`. The bytes arrive in prompt order.
         span: The positions of the hit's tokens in the prompt.
         is_divisible: False if the engine can use only the whole hit, as with a window or a recurrent state.
         may_decline: False if the hit must be loaded even if recomputing would be faster.
-        local_prefix: The transfer from the server's own card, if the hit continues on a peer.
+        nearer: The transfers of the hit's first pages, from the memory tier and the server's own card.
     """
 
     transfer: Transfer
     span: range
     is_divisible: bool
     may_decline: bool = True
-    local_prefix: Transfer | None = None
+    nearer: tuple[Transfer, ...] = ()
 
     @property
     def transfers(self) -> list[Transfer]:
-        return [self.local_prefix, self.transfer] if self.local_prefix else [self.transfer]
+        return [*self.nearer, self.transfer]
 
     @property
     def current(self) -> Transfer:
         """The transfer that is being read."""
-        return self.local_prefix if self.local_prefix and self.local_prefix.remaining else self.transfer
+        return next((transfer for transfer in self.nearer if transfer.remaining), self.transfer)
 
     @property
     def remaining(self) -> int:

@@ -9,6 +9,8 @@ are in tokens.
 from __future__ import annotations
 
 import enum
+from collections import Counter
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from akv_client.sglang.restore.load_planner import PlannedLoad
@@ -61,13 +63,10 @@ class Stop(NamedTuple):
 
 
 class LocalPrefix(NamedTuple):
-    """The server's own card, and the hashes of the pages that it can restore without a peer."""
+    """The memory tier or the server's own card, and the pages that need no source that is farther away."""
 
     card: int
     pages: frozenset[str]
-
-
-NO_LOCAL_PREFIX = LocalPrefix(0, frozenset())
 
 
 class Prefetch:
@@ -77,7 +76,7 @@ class Prefetch:
         tokens: The length of the hit, or of the lookup that was skipped.
         card: The id of the card that has the end of the hit.
         state: FOUND or SKIPPED.
-        local_prefix: The start of the hit, if the hit continues on a peer.
+        local_prefixes: The starts of the hit that are nearer than `card`, the nearest and shortest first.
 
     Attributes:
         load: Set from LOADING on, unless there was nothing to load.
@@ -90,11 +89,11 @@ class Prefetch:
         tokens: int,
         card: int = 0,
         state: State = State.FOUND,
-        local_prefix: LocalPrefix = NO_LOCAL_PREFIX,
+        local_prefixes: Sequence[LocalPrefix] = (),
     ) -> None:
         self.state = state
         self.card = card
-        self.local_prefix = local_prefix
+        self.local_prefixes = local_prefixes
         self.load: PlannedLoad | None = None
         self.stop: Stop | None = None
         self.miss_reason: str | None = None
@@ -116,6 +115,23 @@ class Prefetch:
     def has_reached_stop(self) -> bool:
         """True if this rank has loaded up to `stop`, so that further tokens would be unusable."""
         return bool(self.load and self.stop and self.load.usable_tokens >= self.stop.tokens)
+
+    @property
+    def fallback_pages(self) -> frozenset[str]:
+        """The pages to load again after a failure: the longest local prefix that arrived, or the nearest."""
+        arrived = (
+            {transfer.card for transfer in self.load.transfers if not transfer.remaining} if self.load else ()
+        )
+        prefixes = [*self.local_prefixes[:1], *(each for each in self.local_prefixes if each.card in arrived)]
+        return prefixes[-1].pages if prefixes else frozenset()
+
+    def card_of(self, page: str) -> int:
+        """Return the card from which a page of the hit is read."""
+        return next((prefix.card for prefix in self.local_prefixes if page in prefix.pages), self.card)
+
+    def count_pages(self, pages: Sequence[str]) -> dict[int, int]:
+        """Return the number of `pages` that are read from each card, in the order of reading."""
+        return Counter(map(self.card_of, pages))
 
     def start(self, load: PlannedLoad, agreed_tokens: int) -> Miss:
         """Enter the LOADING state.

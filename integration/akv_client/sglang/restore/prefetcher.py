@@ -197,7 +197,7 @@ class Prefetcher:
                 elif is_cancelled():
                     self.end(prefetch, DEADLINE)
                 else:
-                    self._planner.add(load)  # The load may have completed its local prefix.
+                    self._planner.add(load)  # The load may have continued on another card.
             self._decline_slow_loads()
             self._being_served = self._planner.being_served()
             for load in self._being_served:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import re
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -26,10 +28,13 @@ class Found:
         prefix: The position up to which all chunks of the full-attention groups are stored.
         hit: The last position from which the request can resume. For a hybrid model, this is the last stored
             checkpoint within `prefix`.
-        card: The id of the card that stores the end of the hit, or 0 if unknown.
-        own_prefix: Like `prefix`, if only the gateway's own cards are read.
-        own_hit: Like `hit`, if only the gateway's own cards are read.
+        card: The id of the card that stores the end of the hit, or 0 if unknown. The memory tier does not
+            count as a card here.
+        own_prefix: Like `prefix`, if no peer is read.
+        own_hit: Like `hit`, if no peer is read.
         own_card: The id of the card that stores `own_hit`.
+        in_memory: The parts of `prefix` that the gateway's memory tier has, in order and not adjacent.
+        memory_limit: `hit`, or one chunk less if the memory tier lacks the hit's checkpoint.
     """
 
     prefix: int = 0
@@ -38,6 +43,16 @@ class Found:
     own_prefix: int = 0
     own_hit: int = 0
     own_card: int = 0
+    in_memory: tuple[range, ...] = ()
+    memory_limit: int = 0
+
+    def memory_prefix(self, start: int) -> int:
+        """Return the first position from `start` on whose chunk the memory tier lacks."""
+        return next((part.stop for part in self.in_memory if start in part), start)
+
+    def memory_hit(self, start: int) -> int:
+        """Return the position up to which a load that begins at `start` reads only the memory tier."""
+        return min(self.memory_prefix(start), self.memory_limit)
 
 
 class Prompt(NamedTuple):
@@ -121,7 +136,7 @@ async def _extend(store: BlockStore, geometry: Geometry, prompt: Prompt, deadlin
     if geometry.needs_checkpoints:
         found = await _find_checkpoints(store, geometry, Prompt(prompt.hashes, last, found), deadline)
     else:
-        found = replace(found, hit=last, own_hit=min(last, found.own_prefix))
+        found = replace(found, hit=last, memory_limit=last, own_hit=min(last, found.own_prefix))
     full_groups = [number for number, group in geometry.groups.items() if not group.is_trailing]
     if full_groups and not any(geometry.slices[number] for number in full_groups):
         # All full attention is on other nodes, so only the checkpoint shows how far the prefix is stored.
@@ -144,7 +159,9 @@ async def _match_prefix(store: BlockStore, geometry: Geometry, prompt: Prompt, d
     is_local = found.own_prefix >= found.prefix
     if not keys:
         length = len(prompt.hashes) * geometry.chunk_tokens
-        return replace(found, prefix=length, own_prefix=length if is_local else found.own_prefix)
+        own_prefix = length if is_local else found.own_prefix
+        in_memory = (range(length),) if store.client.has_memory_tier else ()
+        return replace(found, prefix=length, own_prefix=own_prefix, in_memory=in_memory)
     reply = await store.match_prefix(keys, deadline)
     positions = len(prompt.hashes) - found.prefix // geometry.chunk_tokens
     keys_per_position = len(keys) // positions
@@ -158,7 +175,23 @@ async def _match_prefix(store: BlockStore, geometry: Geometry, prompt: Prompt, d
         card=reply.other_card or found.card,
         own_prefix=found.own_prefix + own_count * geometry.chunk_tokens,
         own_card=reply.own_card or found.own_card,
+        in_memory=_add_memory_chunks(found, reply.memory_keys, keys_per_position, geometry.chunk_tokens),
     )
+
+
+def _add_memory_chunks(
+    found: Found, flags: bytes, keys_per_position: int, chunk_tokens: int
+) -> tuple[range, ...]:
+    """Return `found.in_memory` with the chunks after `found.prefix` for which all `flags` are set."""
+    parts = list(found.in_memory)
+    for run in re.finditer(b"\1+", flags):
+        start = found.prefix + math.ceil(run.start() / keys_per_position) * chunk_tokens
+        stop = found.prefix + run.end() // keys_per_position * chunk_tokens
+        if parts and parts[-1].stop == start:
+            start = parts.pop().start
+        if start < stop:
+            parts.append(range(start, stop))
+    return tuple(parts)
 
 
 async def _find_checkpoints(store: BlockStore, geometry: Geometry, prompt: Prompt, deadline: float) -> Found:
@@ -175,6 +208,7 @@ async def _find_checkpoints(store: BlockStore, geometry: Geometry, prompt: Promp
         reply = await store.exists(geometry.keys(hashes, chunks), deadline)
         stored = _complete_chunks(geometry, chunks, reply.value)
         own = _complete_chunks(geometry, chunks, reply.own_keys)
+        in_memory = _complete_chunks(geometry, chunks, reply.memory_keys)
         store.stats.record("lookup_blocks", len(chunks))
         store.stats.record("hit_blocks", len(stored))
         found = replace(found, own_card=found.own_card or reply.own_card)
@@ -183,7 +217,8 @@ async def _find_checkpoints(store: BlockStore, geometry: Geometry, prompt: Promp
         own_limit = found.own_prefix if found.own_card else 0
         for end, checkpoint in needed.items():
             if end > found.hit and stored.issuperset(checkpoint):
-                found = replace(found, hit=end)
+                memory_limit = end if in_memory.issuperset(checkpoint) else end - geometry.chunk_tokens
+                found = replace(found, hit=end, memory_limit=memory_limit)
             if end <= own_limit and own.issuperset(checkpoint):
                 return replace(found, own_hit=end)
         positions = [end for end in positions[batch_size:] if end > found.hit or end <= own_limit]

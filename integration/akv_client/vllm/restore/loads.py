@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from akv_client.transfer.card_queue import OVERTAKE_RATIO
 from akv_client.transfer.rate import Rate
-from akv_client.values import LoadMiss
+from akv_client.values import MEMORY_CARD, LoadMiss
 from akv_client.vllm.chunks.geometry import Geometry, Span, round_down, round_up
 from akv_client.vllm.chunks.lookup import Found
 from akv_client.vllm.chunks.sharing import Readers
@@ -35,6 +35,7 @@ class _Load:
 
     Attributes:
         span: The token positions that the job restores.
+        parts: The parts of `span`.
         workers: The number of workers that have not finished the job.
         copied: The number of workers that are ready to broadcast a divided job.
         has_failed: The job has failed in at least one worker.
@@ -43,6 +44,7 @@ class _Load:
     job: LoadJob
     record: Record
     span: range
+    parts: list[CardHit]
     workers: int
     copied: int = 0
     has_failed: bool = False
@@ -90,28 +92,40 @@ class Loads:
         return sum(load.is_awaited for load in self._loads.values())
 
     def describe_hit(self, found: Found, span: range) -> list[CardHit]:
-        """Divide `span` into the part on an own card and the part on a peer, and omit an empty part."""
-        own_tokens = max(0, found.own_hit - span.start)
+        """Divide `span` into its parts in memory, on an own card and on any other card. None is empty."""
+        sources = (
+            (MEMORY_CARD, found.memory_hit(span.start)),
+            (found.own_card, found.own_hit),
+            (found.card, span.stop),
+        )
+        parts: list[CardHit] = []
+        start = span.start
+        for card, end in sources:
+            if part := range(start, min(end, span.stop)):
+                parts.append(self._describe_part(found, card, part, span))
+                start = part.stop
+        return parts
+
+    def _describe_part(self, found: Found, card: int, part: range, span: range) -> CardHit:
         block_bytes = self._readers.block_bytes
-
-        def describe(card: int, part: range) -> CardHit:
-            spans = self._spans(part, span)
-            size = sum(self._geometry.block_count(each) * block_bytes[each.group] for each in spans)
-            return CardHit(card, max(size, 1), part, self._geometry.is_divisible)
-
-        parts = ((found.own_card, span[:own_tokens]), (found.card, span[own_tokens:]))
-        return [describe(card, part) for card, part in parts if part]
+        spans = self._spans(part, span)
+        size = sum(self._geometry.block_count(each) * block_bytes[each.group] for each in spans)
+        fallback = part.start
+        if self._geometry.needs_checkpoints:
+            fallback = found.own_hit if span.start < found.own_hit <= part.start else span.start
+        return CardHit(card, max(size, 1), part, self._geometry.is_divisible, part.start - fallback)
 
     def is_being_loaded(self, record: Record, span: range) -> bool:
         """Return True if a request should wait for another load that contains the start of its hit `span`.
 
         The request will then find the shared blocks in vLLM's prefix cache. The shared part must be a
         substantial fraction of the other load: reading a common system prompt twice is faster than waiting
-        for a whole conversation.
+        for a whole conversation. A hit in memory never waits for a load from a card.
         """
         hashes = record.search.hashes()
+        is_in_memory = record.search.found.memory_hit(span.start) >= span.stop
         for other in self._loads.values():
-            if other.job.hashes[0] != hashes[0]:
+            if other.job.hashes[0] != hashes[0] or (is_in_memory and other.job.card != MEMORY_CARD):
                 continue
             shared_end = max(span.start, other.span.start) + len(other.span) // OVERTAKE_RATIO
             position = shared_end // self._geometry.chunk_tokens
@@ -131,9 +145,9 @@ class Loads:
         span = range(search.on_device, search.on_device + tokens)
         parts = self.describe_hit(search.found, span)
         job = self._create_job(record, tables, span, parts)
-        reads_from_peer = search.found.own_card not in (0, job.card)
+        reads_from_peer = search.found.own_card not in (0, job.card) and job.card != MEMORY_CARD
         job.will_store = reads_from_peer and span.stop <= store_limit
-        self._loads[job.number] = _Load(job, record, span, self._readers.workers)
+        self._loads[job.number] = _Load(job, record, span, parts, self._readers.workers)
         self.blocks += self._loads[job.number].blocks
         self._unsent.append(job)
         search.loaded = tokens
@@ -154,9 +168,7 @@ class Loads:
             next(self._numbers), request_id, self._geometry, hashes, extents, parts[-1].card, len(span)
         )
         job.is_divided = self._readers.divide_loads
-        if len(parts) > 1:
-            job.own_card = found.own_card
-            job.own_extents = len(self._spans(parts[0].span, span))
+        job.nearer_parts = [(part.card, len(self._spans(part.span, span))) for part in parts[:-1]]
         return job
 
     def _can_resume(self, found: Found, position: int) -> bool:
@@ -227,8 +239,8 @@ class Loads:
         is_running = load.workers and load.is_awaited
         if is_running and remaining:
             self._planner.record_progress(load.record, max(remaining))
-        # If the fastest worker fails on a peer, the other workers must still complete the local prefix.
-        if load.has_failed and not (is_running and load.record.is_in_local_prefix):
+        # If the fastest worker fails in the last part, the other workers must still complete the others.
+        if load.has_failed and not (is_running and load.record.has_later_parts):
             self._stop(load, LoadMiss.FAILED)
         if not load.workers:
             del self._loads[number]
@@ -240,7 +252,7 @@ class Loads:
         """Cancel the loads that have become too slow, and those whose request was aborted."""
         decisions: Counter[int] = Counter()
         for load in self._loads.values():
-            card = load.record.search.found.card
+            card = load.job.card
             if not load.is_awaited:
                 self._stop(load, LoadMiss.DECLINED)
             elif decisions[card] < HITS_PER_STEP:
@@ -253,9 +265,10 @@ class Loads:
         record = load.record
         if load.is_awaited:
             self._planner.cancel_load(record)
-            record.search.give_up(load.span, reason)
+            record.search.give_up(load.parts, reason)
             record.search.loaded = 0
-            record.needs_fallback |= bool(load.job.own_card) and not self._geometry.is_divisible
+            has_fallback = record.search.fallback > load.span.start
+            record.needs_fallback |= has_fallback and not self._geometry.is_divisible
             record.is_abandoned = True
         if not load.is_stopped:
             self._cancelled.add(load.job.number)

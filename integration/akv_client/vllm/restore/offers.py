@@ -12,7 +12,7 @@ from akv_client.vllm.restore.loads import HITS_PER_STEP, Loads
 from akv_client.vllm.restore.lookups import Lookups
 from akv_client.vllm.restore.occupancy import Occupancy
 from akv_client.vllm.restore.planner import RestorePlanner
-from akv_client.vllm.restore.record import Deferral, Record
+from akv_client.vllm.restore.record import CardHit, Deferral, Record
 
 # Once loads occupy this fraction of the device's blocks, another hit gets blocks only when its card is almost
 # ready to read it.
@@ -85,7 +85,7 @@ class Offers:
             return None
         search = record.search
         has_hit = search.found.hit > on_device and not search.has_given_up
-        is_beyond_limit = has_hit and step.hits[search.found.card] >= HITS_PER_STEP
+        is_beyond_limit = has_hit and step.hits[search.card] >= HITS_PER_STEP
         return Deferral.BACKLOG if is_beyond_limit or self._lookups.is_in_backlog(record) else None
 
     def decide(self, record: Record, on_device: int, *, may_load: bool) -> int | Deferral:
@@ -146,17 +146,18 @@ class Offers:
         step = self._step
         search = record.search
         span = self._loadable_span(record) if may_load else range(0)
-        if span and step.hits[search.found.card] >= HITS_PER_STEP:
+        if span and step.hits[search.card] >= HITS_PER_STEP:
             step.holds_backlog = True
             return Deferral.BACKLOG
         step.reached.add(record)
         while span:
-            step.hits[search.found.card] += 1
+            step.hits[search.card] += 1
             if self._loads.is_being_loaded(record, span):
                 return Deferral.SHARED_LOAD
-            if self._queue_and_accept(record, span):
+            parts = self._loads.describe_hit(search.found, span)
+            if self._queue_and_accept(record, parts):
                 return self._check_blocks(record) or len(span)
-            search.give_up(span, LoadMiss.DECLINED)
+            search.give_up(parts, LoadMiss.DECLINED)
             span = self._loadable_span(record)
         self._planner.make_ready(record, search.on_device)
         return self._hold_prefill(record) or 0
@@ -170,9 +171,8 @@ class Offers:
             end = 0 if geometry.needs_checkpoints else round_down(limit, geometry.chunk_tokens)
         return range(search.on_device, end)
 
-    def _queue_and_accept(self, record: Record, span: range) -> bool:
+    def _queue_and_accept(self, record: Record, parts: list[CardHit]) -> bool:
         """Queue a hit in the planner, and return False if the rule declines any of its parts."""
-        parts = self._loads.describe_hit(record.search.found, span)
         self._planner.queue(record, *parts)
         verdicts = (self._planner.evaluate(record, time.monotonic(), part) for part in parts)
         return all(verdict is None or verdict.loads for verdict in verdicts)

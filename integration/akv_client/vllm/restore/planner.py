@@ -14,6 +14,7 @@ from akv_client.restore.prefill_cost import PrefillCost
 from akv_client.restore.rule import SHORT_WAIT, EngineLoad, Verdict, needs_decision
 from akv_client.transfer.card_queue import OVERTAKE_RATIO, bytes_until_done
 from akv_client.transfer.rate import Rate
+from akv_client.values import MEMORY_CARD
 from akv_client.vllm.restore.record import CardHit, Record, Search, State
 
 # `is_due` lets a queued load start when its card has at most this much work ahead of the load. Loads can
@@ -70,8 +71,8 @@ class RestorePlanner:
 
     def record_progress(self, record: Record, remaining: int) -> None:
         """Record the bytes of all parts that have not been loaded yet."""
-        if record.is_in_local_prefix and remaining <= record.parts[-1].size:
-            self.start_load(record, record.parts[-1])
+        while record.has_later_parts and remaining <= sum(part.size for part in record.parts[1:]):
+            self.start_load(record, *record.parts[1:])
         record.remaining = remaining - sum(part.size for part in record.parts[1:])
 
     def make_ready(self, record: Record, position: int) -> None:
@@ -115,7 +116,7 @@ class RestorePlanner:
         verdict = Verdict(rate, record.remaining_on(card), total_bytes, recompute, self._other_work(record))
         if verdict.loads:
             record.accepted[card] = rate
-        else:  # The local prefix alone is worth less than the whole hit, so it needs a new decision.
+        else:  # The nearer parts alone are worth less than the whole hit, so they need a new decision.
             record.accepted.clear()
         if not record.search.has_given_up:
             record.search.verdict = verdict
@@ -130,9 +131,9 @@ class RestorePlanner:
 
     def is_due(self, record: Record) -> bool:
         """Return True if the loads ahead of a QUEUED request should complete within `_LEAD_SECONDS`."""
-        hit = record.parts[0]
-        on_card = (other for other in self._hits if other.parts[0].card == hit.card)
-        loading = (other.remaining for other in on_card if other.state is State.LOADING)
+        # A part in memory arrives at once, and the request would then hold blocks while it waits for a card.
+        hit = next((part for part in record.parts if part.card != MEMORY_CARD), record.parts[0])
+        loading = (other.remaining_on(hit.card) for other in self._hits if other.state is State.LOADING)
         ahead = sum(remaining for remaining in loading if remaining < hit.size * OVERTAKE_RATIO)
         return ahead <= self._likely_rate(hit) * _LEAD_SECONDS
 

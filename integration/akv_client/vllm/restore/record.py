@@ -11,12 +11,13 @@ from __future__ import annotations
 
 import enum
 import sys
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
 from akv_client.restore.rule import Verdict
 from akv_client.transfer.rate import Rate
-from akv_client.values import LoadMiss
+from akv_client.values import MEMORY_CARD, LoadMiss
 from akv_client.vllm.chunks.lookup import Found
 
 if TYPE_CHECKING:
@@ -60,18 +61,26 @@ class Deferral(enum.Enum):
 
 
 class CardHit(NamedTuple):
-    """The part of a prompt that a request loads from one card.
+    """The part of a prompt that a request loads from one card, or from the memory tier.
 
     Attributes:
         size: The bytes that one worker reads, or that the workers who divide the load read together.
         span: The token positions to restore.
         is_divisible: True if vLLM can use the prefix that has already arrived when the load is cancelled.
+        dependent_tokens: The tokens before `span` that are useless without this part, because the request
+            has no checkpoint after them.
     """
 
     card: int
     size: int
     span: range
     is_divisible: bool
+    dependent_tokens: int = 0
+
+    @property
+    def fallback(self) -> int:
+        """The position at which the request can resume without this part."""
+        return self.span.start - self.dependent_tokens
 
 
 @dataclass
@@ -106,10 +115,16 @@ class Search:
         """Return the hashes of the request's chunks, or an empty list if the request has no keys."""
         return self.keys.hashes() if self.keys else []
 
-    def give_up(self, span: range, reason: LoadMiss) -> None:
-        """Give up loading `span`. If `span` ends on a peer, the request may still load the local prefix."""
+    def give_up(self, parts: Sequence[CardHit], reason: LoadMiss) -> None:
+        """Give up loading a hit. The request may still load the nearer `parts`, without the last."""
         self.miss_reason = reason
-        self.fallback = self.found.own_hit if self.found.own_hit < span.stop else 0
+        self.fallback = parts[-1].fallback if len(parts) > 1 else 0
+
+    @property
+    def card(self) -> int:
+        """The card that has the end of the hit, or `MEMORY_CARD` if the memory tier has all of the hit."""
+        is_in_memory = self.found.memory_hit(self.on_device) >= self.found.hit
+        return MEMORY_CARD if is_in_memory else self.found.card
 
     @property
     def has_given_up(self) -> bool:
@@ -130,14 +145,14 @@ class Record:
         max_load_tokens: The client's limit on the length of a load.
         deferral: The reason why akv deferred the request at its latest offer, if it did.
         prefill: The positions that are neither computed nor expected from a cache.
-        parts: The parts of the hit that have not been loaded, in the order of reading. A hit has two parts if
-            it continues on a peer. Empty unless the request is QUEUED or LOADING.
+        parts: The parts of the hit that have not been loaded, in the order of reading: from the memory tier,
+            an own card and a peer. Empty unless the request is QUEUED or LOADING.
         remaining: The bytes of the first of `parts` that have not been loaded yet.
         accepted: By card, the throughput at the last decision to load from that card.
         held_since: The time at which the request's prefill was first delayed for an older request.
         is_restoring: True if vLLM has given the request blocks for a hit, and has not run the request since.
         is_abandoned: True if the request's load was stopped, and the request has not run since.
-        needs_fallback: True if vLLM must be told to allow another load, for the request's local prefix.
+        needs_fallback: True if vLLM must be told to allow another load, for the hit's nearer parts.
     """
 
     request: Request
@@ -165,21 +180,21 @@ class Record:
         return bool(self.request.num_computed_tokens) or self.is_running
 
     @property
-    def is_in_local_prefix(self) -> bool:
-        """True if the hit continues on a peer, and its local prefix has not arrived yet."""
+    def has_later_parts(self) -> bool:
+        """True if a part of the hit is read only after the current part has arrived."""
         return len(self.parts) > 1
 
     def remaining_on(self, card: int) -> int:
         """Return the bytes that the request has yet to load from a card."""
         if self.parts[0].card == card:
             return self.remaining
-        return self.parts[-1].size if self.parts[-1].card == card else 0
+        return sum(part.size for part in self.parts if part.card == card)
 
     def at_stake(self, part: CardHit) -> range:
         """Return the additional positions that the request would compute if `part` were cancelled now."""
         arrived = len(part.span) * (part.size - self.remaining_on(part.card)) // part.size
         usable = arrived if part.is_divisible else 0
-        return range(part.span.start + usable, self.parts[-1].span.stop)
+        return range(part.fallback + usable, self.parts[-1].span.stop)
 
     def resume_at(self, position: int) -> None:
         """Start the prefill at `position`, but always include the last token, which vLLM must compute."""

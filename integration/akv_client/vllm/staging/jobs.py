@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import NamedTuple
@@ -48,8 +48,9 @@ class Job:
 class LoadJob(Job):
     """A job that restores `tokens` tokens from `card`. Workers report a load without extents as failed.
 
-    If the hit continues on a peer, its first `own_extents` extents are read from `own_card` instead. With
-    `will_store`, a later store job copies the peer's full-attention chunks, so the gateway need not.
+    The first extents may be read from the memory tier or an own card instead: `nearer_parts` has the id and
+    the number of extents of each. With `will_store`, a later store job copies the peer's full-attention
+    chunks, so the gateway need not.
 
     If the job `is_divided`, each tensor parallel rank reads only some batches of the replicated slices, and
     later broadcasts them.
@@ -57,10 +58,17 @@ class LoadJob(Job):
 
     card: int
     tokens: int
-    own_card: int = 0
-    own_extents: int = 0
+    nearer_parts: Sequence[tuple[int, int]] = ()
     will_store: bool = False
     is_divided: bool = False
+
+    def parts(self) -> Iterator[tuple[int, Sequence[Extent]]]:
+        """Yield each card with its extents, in the order of reading."""
+        start = 0
+        for card, count in self.nearer_parts:
+            yield card, self.extents[start : start + count]
+            start += count
+        yield self.card, self.extents[start:]
 
 
 @dataclass(eq=False)

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from akv_client.transfer.card_queue import Outcome, Transfer, being_served
+from akv_client.values import MEMORY_CARD
 from akv_client.vllm.staging.host_buffers import Buffers, Fence
 from akv_client.vllm.staging.jobs import SKIPPED, Batch, LoadJob
 
@@ -31,9 +32,9 @@ class Load:
     Attributes:
         fence: Completes when earlier computations can no longer write to the job's device blocks.
         readers: The rank that reads each batch of this worker's slices.
-        parts: The part that each transfer reads. A hit that continues on a peer has two transfers.
+        parts: The part that each transfer reads. A hit has one transfer for each of its cards.
         transfer: The running transfer.
-        next_transfer: The transfer that starts once all batches of `transfer` are on the device.
+        later: The following transfers. Each starts once the batches of the previous one are on the device.
         result: Completes when the copier no longer accesses the device, with True if all `batches` arrived.
         invalid_blocks: The ids of the device blocks that a failed or cancelled load did not fill.
         queued: The batches of `transfer` that have no buffer yet.
@@ -47,7 +48,7 @@ class Load:
     readers: dict[Batch, int]
     parts: dict[Transfer, Part]
     transfer: Transfer
-    next_transfer: Transfer | None = None
+    later: deque[Transfer]
     result: Future[bool] = field(default_factory=Future)
     invalid_blocks: list[int] = field(default_factory=list)
     queued: deque[Batch] = field(default_factory=deque)
@@ -86,9 +87,11 @@ class LoadPipeline:
 
     def start(self, job: LoadJob, fence: Fence, rank: int = 0, ranks: int = 1) -> Load:
         """Queue a load. If several `ranks` divide the load, read only the batches of `rank`."""
-        own = self._buffers.divide(replace(job, extents=job.extents[: job.own_extents]), rank, ranks)
-        rest = self._buffers.divide(replace(job, extents=job.extents[job.own_extents :]), rank, ranks)
-        readers = own | rest
+        by_card = [
+            (card, self._buffers.divide(replace(job, extents=extents), rank, ranks))
+            for card, extents in job.parts()
+        ]
+        readers = {batch: reader for _, batches in by_card for batch, reader in batches.items()}
         parts: dict[Transfer, Part] = {}
 
         def size_in_all_ranks(batches: Collection[Batch]) -> int:
@@ -103,10 +106,9 @@ class LoadPipeline:
             parts[transfer] = part
             return transfer
 
-        if rank in own.values():
-            load = Load(job, fence, readers, parts, add_part(job.own_card, own), add_part(job.card, rest))
-        else:
-            load = Load(job, fence, readers, parts, add_part(job.card, rest))
+        nearer = [(card, batches) for card, batches in by_card[:-1] if rank in batches.values()]
+        transfers = deque(add_part(card, batches) for card, batches in (*nearer, by_card[-1]))
+        load = Load(job, fence, readers, parts, transfers.popleft(), transfers)
         load.queued.extend(parts[load.transfer].batches)
 
         async def add() -> None:
@@ -145,10 +147,14 @@ class LoadPipeline:
             buffers_by_card[load.transfer.card] += load.running
             if load.queued:
                 queues[load.transfer.card].append(load)
+        usable_buffers = len(self._buffers.free) + sum(buffers_by_card.values())
+        on_cards = sum(buffers_by_card.values()) - buffers_by_card[MEMORY_CARD]
+        # Keep one buffer for hits in memory, so that they never wait for a read from a drive.
+        if self._store.client.has_memory_tier and on_cards >= max(usable_buffers - 1, 1):
+            queues = {card: loads for card, loads in queues.items() if card == MEMORY_CARD}
         if not queues:
             return None
         card = min(queues, key=buffers_by_card.__getitem__)
-        usable_buffers = len(self._buffers.free) + sum(buffers_by_card.values())
         if buffers_by_card[card] >= usable_buffers * _MAX_CARD_SHARE:
             return None
         # Prefer loads whose fence has completed. Any other load could read from the card already, but would
@@ -174,15 +180,14 @@ class LoadPipeline:
         else:
             self._stop(load)
         load.running -= 1
-        if load.next_transfer and not load.queued and not load.running:
-            load.transfer = load.next_transfer
-            load.next_transfer = None
+        if load.later and not load.queued and not load.running:
+            load.transfer = load.later.popleft()
             load.queued.extend(load.parts[load.transfer].batches)
         self._buffers.release(buffer, then=self._advance)
 
     def _stop(self, load: Load) -> None:
         load.queued.clear()
-        load.next_transfer = None
+        load.later.clear()
         self._store.cancel(load.transfer)
 
     def _finish(self, load: Load) -> None:

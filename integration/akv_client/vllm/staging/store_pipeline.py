@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections import Counter, deque
 from collections.abc import Collection
 from concurrent.futures import Future
@@ -10,10 +11,13 @@ from dataclasses import dataclass, field
 from akv_client.transfer.card_queue import Outcome
 from akv_client.transfer.gateway import Block
 from akv_client.transfer.parts import Part
-from akv_client.transfer.tasks import completion
+from akv_client.transfer.tasks import completion, next_poll
 from akv_client.vllm.chunks.geometry import Slice
 from akv_client.vllm.staging.host_buffers import Buffers, Fence
 from akv_client.vllm.staging.jobs import Batch, Job
+
+# The engine waits for the device blocks of a cancelled store, so its copy to the memory tier must be brief.
+_MAX_FLUSH_SECONDS = 1.0
 
 
 @dataclass(eq=False)
@@ -82,8 +86,19 @@ class StorePipeline:
         self._store.submit(drop())
 
     def cancel_once_computed(self, store: Store) -> None:
-        """Call `cancel` once `store.fence` completes, so that the store first takes any free buffers."""
-        store.fence.add_done_callback(lambda _: self.cancel(store))
+        """Call `cancel` once the store has taken the free buffers, or has passed through the memory tier."""
+
+        async def flush() -> None:
+            await completion(store.fence)
+            self._advance()
+            deadline = time.monotonic() + _MAX_FLUSH_SECONDS
+            may_flush = self._store.client.has_memory_tier and not store.job.is_copy
+            while may_flush and store.queued and self._store.available and time.monotonic() < deadline:
+                self._store.shed_stores()  # Their blocks go to the memory tier, which frees their buffers.
+                await next_poll()
+            self.cancel(store)
+
+        self._store.submit(flush())
 
     def _advance(self) -> None:
         while self._buffers.free and (store := self._next_store()):

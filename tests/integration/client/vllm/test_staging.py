@@ -382,7 +382,9 @@ def test_ranks_divide_both_parts_of_a_load(store: BlockStore, chunks: int) -> No
     for rank in range(4):
         worker = Worker(store, REPLICATED, chunks=8)
         extents = worker.allocate(replace(request, text="a")) + worker.allocate(request, CHUNK)
-        job = LoadJob(3, "", request.geometry, request.hashes, extents, 0, request.tokens, own_extents=1)
+        job = LoadJob(
+            3, "", request.geometry, request.hashes, extents, 0, request.tokens, nearer_parts=[(0, 1)]
+        )
         fence: Fence = Future()
         load = worker.loads.start(job, fence, rank, 4)
         if rank == 3:  # This rank has the local prefix, and reads nothing more before the fence.

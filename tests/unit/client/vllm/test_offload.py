@@ -76,7 +76,7 @@ def test_akv_size_assumes_the_default_interval() -> None:
         ("chunk_tokens", True, "whole number"),
         ("offload_prompt_only", 1, "true or false"),
         ("staging_bytes", 0, "positive"),
-        ("cpu_bytes_to_use", 1 << 30, "--kv-offloading-size"),
+        ("cpu_bytes_to_use", 1 << 30, "idle memory"),
     ],
 )
 def test_bad_value_is_refused_with_advice(name: str, value: object, advice: str) -> None:

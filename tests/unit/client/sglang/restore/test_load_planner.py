@@ -145,7 +145,7 @@ def test_slow_peer_is_declined_only_after_the_local_prefix(is_divisible: bool) -
     rates = {1: Rate(7e9, measured_at=0), 2: Rate(1e9, measured_at=0)}
     local = Transfer("load", 1, 27 << 30, trickle_seconds=60, queued_at=0)
     rest = Transfer("load", 2, 3 << 30, trickle_seconds=60, queued_at=0)
-    load = PlannedLoad(rest, range(LONG), is_divisible, local_prefix=local)
+    load = PlannedLoad(rest, range(LONG), is_divisible, nearer=(local,))
     planner.add(load)
     assert not list(planner.decline(rates, lambda _: IDLE, now=0))
     local.remaining = 0
