@@ -155,7 +155,11 @@ async def serve(source: ConfigSource, dataplane: Dataplane, tier: MemoryTierSize
                 pinned_cores=cores,
                 memory_tier=f"off: {tier.off_reason}" if tier.off_reason else format_bytes(tier.bytes),
             )
-            work = [generations.run(), source.watch(partial(_reload_secrets, dataplane))]
+            work = [
+                generations.run(),
+                source.watch(partial(_reload_secrets, dataplane)),
+                tier.follow(dataplane.set_memory_tier_size),
+            ]
             if config.start_clean:
                 work.append(erase_cards(dataplane, {card.serial for card in config.storage_devices or ()}))
             await until_first(*work, stop.wait())

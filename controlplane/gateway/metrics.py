@@ -89,6 +89,7 @@ STATS_HELP = {
     "memory_hits": "Blocks returned to clients from the memory tier.",
     "memory_tier_bytes": "Memory that the blocks in the memory tier occupy.",
     "memory_tier_limit_bytes": "Current size of the memory tier, or 0 if the tier is off.",
+    "memory_tier_ready_bytes": "Free memory that the memory tier has prepared for new blocks.",
     "namespace_clears": "Requests of clients to clear their namespace.",
     "prefix_blocks_copied": "Blocks copied from one card to another, such as from a peer to an own card.",
     "prefix_blocks_refreshed": "Blocks read in the background so that a card keeps a prefix that is in use.",
