@@ -54,10 +54,10 @@ class User:
             self._prefix = [*open_to_others(), *BECOME_OTHER]
             give_away(home)
         install_stand_in(home, "vllm", "0.36.0")
-        self._environment = python_environment({"HOME": str(home), "PATH": f"{home}:{os.environ['PATH']}"})
+        self.environment = python_environment({"HOME": str(home), "PATH": f"{home}:{os.environ['PATH']}"})
         for name in ("XDG_CACHE_HOME", "AKV_DIR", "AKV_GATEWAY_SOCKET"):
-            self._environment.pop(name, None)
-        self._environment["PYTHONPATH"] += f":{home}"
+            self.environment.pop(name, None)
+        self.environment["PYTHONPATH"] += f":{home}"
 
     @property
     def paths(self) -> ServerPaths:
@@ -71,7 +71,7 @@ class User:
 
     def start(self, *arguments: object) -> Program:
         command = [*self._prefix, *python_module("akv.cli", *arguments)]
-        return self._stack.enter_context(Program(command, env=self._environment, name="akv"))
+        return self._stack.enter_context(Program(command, env=self.environment, name="akv"))
 
     def start_engine(self, *options: object) -> Program:
         engine = self.start("run", *options, *ENGINE)
@@ -82,7 +82,7 @@ class User:
         """Run a command, and wait until no process has its output open."""
         return subprocess.run(
             [*self._prefix, *python_module("akv.cli", *arguments)],
-            env=self._environment,
+            env=self.environment,
             capture_output=True,
             text=True,
             timeout=START_TIMEOUT,
@@ -120,6 +120,7 @@ def test_next_script_finds_the_blocks_on_the_saved_drive(user: User) -> None:
     first = user.run("run", "--drive", drive, SMALL, sys.executable, "-c", JOB)
     assert (first.returncode, first.stdout) == (3, "miss\n"), first.stderr
     assert f"the cache is in {drive}/akv.card, and may take up to 64 MiB" in first.stderr
+    assert "akv: memory: up to " in first.stderr
 
     # The second run starts while the first server is still stopping.
     second = user.run("run", sys.executable, "-c", JOB)
@@ -268,3 +269,19 @@ def test_missing_saved_drive_is_an_error(user: User) -> None:
         drive.chmod(0o755)
     assert (refused.returncode, refused.stdout) == (2, "")
     assert str(drive) in refused.stderr
+
+
+def test_slurm_job_needs_a_size_for_the_memory_tier(user: User) -> None:
+    user.environment["SLURM_JOB_ID"] = "7"
+    job = user.run("run", "--drive", user.drive("nvme"), SMALL, sys.executable, "-c", JOB)
+    assert "akv: memory: off: Slurm" in job.stderr
+    user.wait_for_no_process()
+
+    # The new size needs no confirmation, and the drive keeps its block.
+    engine = user.start_engine("--memory-tier=32M")
+    assert "akv: memory: up to 32 MiB" in engine.read_log()
+    same = user.run("run", "--memory-tier=32M", sys.executable, "-c", JOB)
+    assert same.stdout == "hit\n"
+    assert "--memory-tier" not in same.stderr
+    other = user.run("run", "--memory-tier=off", sys.executable, "-c", JOB)
+    assert "--memory-tier has no effect" in other.stderr

@@ -15,12 +15,14 @@ from pathlib import Path
 from urllib.error import HTTPError
 from urllib.request import urlopen
 
+import akv_client
 import psutil
 import pytest
 
 from controlplane.base.programs import find_program
 from tests.support.addresses import LoopbackNet
 from tests.support.akv_command import START_TIMEOUT, run_akv, start_akv
+from tests.support.blocks import assert_round_trip, count_hits, store_blocks
 from tests.support.procs import START, Mark, Program, mark_logs, wait_until
 from tests.support.softcard import Card
 
@@ -56,6 +58,9 @@ class Views:
         with redirect_stdout(io.StringIO()) as output:
             code = run_akv(*command, "--dir", self.directory, "--timeout=60")
         return code, output.getvalue()
+
+    def connect(self) -> akv_client.Client:
+        return akv_client.connect(self.directory / "gateway.sock", namespace="test", timeout=60)
 
     def fault(self, *words: str) -> None:
         control = [find_program("akv-softcard"), "ctl", f"--state-dir={self.directory}/cards", "--id=xdp0"]
@@ -186,3 +191,33 @@ def test_planned_restart_of_the_gateway_logs_no_critical_alarm(short_path: Path)
         views.wait_log("Dataplane ready", after=mark, workers=2)
         views.wait_log("Alarm ended", after=mark, alarm="reload-failed")
         assert not [event for event in views.server.events() if event["level"] == "error"]
+
+
+@pytest.mark.gate
+def test_memory_tier_serves_repeated_hits_and_shows_its_use(short_path: Path) -> None:
+    with serving(short_path) as views, views.connect() as client:
+        assert "Memory:  up to " in views.server.read_log()
+        blocks = store_blocks(client, 4, 1 << 20)
+
+        def all_come_from_memory() -> bool:
+            before = client.stats()["memory_hits"]
+            assert count_hits(client, blocks) == len(blocks)
+            return client.stats()["memory_hits"] == before + len(blocks)
+
+        # A block enters the tier only once the gateway has prepared pages for it.
+        wait_until(all_come_from_memory, "the blocks to enter the memory tier", START_TIMEOUT)
+        tier = json.loads(views.akv("status", "--json")[1])["memory_tier"]
+        assert 4 << 20 <= tier["used_bytes"] < tier["size_bytes"] < psutil.virtual_memory().total
+        assert re.search(r"Memory: +[\d.]+ MiB of .* used", views.akv("status")[1])
+        views.wait_metric("xkv_gateway_memory_read_bytes_total [1-9]")
+
+
+def test_memory_tier_can_be_turned_off(short_path: Path) -> None:
+    with serving(short_path, "--memory-tier=off") as views:
+        assert "Memory:  off: --memory-tier" in views.server.read_log()
+        with views.connect() as client:
+            assert_round_trip(client)
+            assert client.stats()["memory_hits"] == 0
+        code, screen = views.akv("status")
+        assert code == 0
+        assert "Memory:     off: --memory-tier" in screen

@@ -169,6 +169,11 @@ def test_docker_line_mounts_only_what_the_engine_needs(
     assert (short_path / "hf/hub").is_dir()
 
 
+def test_memory_tier_is_refused_where_akv_run_starts_no_server(capsys: pytest.CaptureFixture[str]) -> None:
+    assert run_akv("run", "--print-docker", "--memory-tier=off", "vllm", "serve", "M") == 2
+    assert "give --memory-tier to that" in capsys.readouterr().err
+
+
 def test_docker_line_is_refused_if_the_sockets_directory_holds_more(
     short_path: Path, listen: Listen, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
