@@ -37,3 +37,11 @@ def seed_prompts(request: pytest.FixtureRequest) -> None:
     """Give each test its own prompts, the same in every run."""
     if "testbed" in request.fixturenames:
         request.getfixturevalue("testbed").random.seed(request.node.name)
+
+
+@pytest.fixture(autouse=True)
+def memory_tier(request: pytest.FixtureRequest) -> None:
+    """Turn on the memory tier of the testbed's gateways, unless the test is marked `no_memory_tier`."""
+    if "testbed" in request.fixturenames:
+        is_on = request.node.get_closest_marker("no_memory_tier") is None
+        request.getfixturevalue("testbed").use_memory_tier(is_on)

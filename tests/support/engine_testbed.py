@@ -11,12 +11,15 @@ from pathlib import Path
 
 import pytest
 
-from akv.cli.local import LocalCard, LocalCluster
+from akv.cli.local import LocalCard, LocalCluster, LocalGateway
 from akv.v1.cache_pb2 import EngineAnnouncement
 from bench.vllm.server import Completion
 from controlplane.base.misses import LOOKUP_MISSES, MISS_REASONS
 
-GATEWAY_SETTINGS = {"lookup_timeout_ms": 3000, "io_timeout_ms": 30_000}
+# A small tier, because every gateway spends CPU time on faulting in its pages.
+MEMORY_TIER = {"memory_tier_size": 64 << 20}
+NO_MEMORY_TIER = {"memory_tier_size": 0}
+GATEWAY_SETTINGS = {"lookup_timeout_ms": 3000, "io_timeout_ms": 30_000, **MEMORY_TIER}
 # Long enough that a slow machine causes no miss. The tests that freeze the gateway wait this long.
 TIMEOUTS = {"lookup_timeout": 4, "io_timeout": 6}
 # For a test that slows down a card, and needs the load although a tiny model would recompute the hit sooner.
@@ -51,6 +54,32 @@ class EngineTestbed:
 
     def counter(self, name: str) -> int:
         return self.cluster.gateway.status().counters[name]
+
+    def use_memory_tier(self, is_on: bool) -> None:
+        """Turn the memory tier on or off. Restart the gateways that differ, and wait for their clients."""
+        for gateway in self.cluster.gateways:
+            if (gateway.settings.get("memory_tier_size") != 0) != is_on:
+                gateway.settings |= MEMORY_TIER if is_on else NO_MEMORY_TIER
+                self.restart(gateway)
+
+    def restart(self, gateway: LocalGateway) -> None:
+        """Restart a gateway, which empties its memory tier, and wait for its cards and its clients."""
+        sessions = gateway.status().counters["sessions"]
+        gateway.dataplane.stop()
+        gateway.start()
+        self.cluster.wait_active()
+        self.cluster.wait_until(lambda: gateway.status().counters["sessions"] >= sessions, "the clients")
+
+    def wait_for_memory_tier(self, gateway: LocalGateway | None = None) -> None:
+        """Wait until a tier that has had a client has all its pages. Until then, it may skip values."""
+        gateway = gateway or self.cluster.gateway
+
+        def has_pages() -> bool:
+            counters = gateway.status().counters
+            size = counters["memory_tier_bytes"] + counters["memory_tier_ready_bytes"]
+            return size > 0.9 * counters["memory_tier_limit_bytes"]
+
+        self.cluster.wait_until(has_pages, "the pages of the memory tier")
 
     def misses(self) -> Counter[str]:
         """Return the gateway's missed blocks of prompts by reason.
