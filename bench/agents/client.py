@@ -5,14 +5,15 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from itertools import accumulate, islice, takewhile
+from itertools import accumulate, filterfalse, takewhile
 from typing import Generic, TypeVar
 
 from akv_client import Region
 from akv_client.transfer.gateway import Block, block_size
-from akv_client.values import GetResult, Status
+from akv_client.values import MEMORY_CARD, GetResult, Status
 
 from bench.agents.clock import Clock
+from bench.agents.eviction import Value
 from bench.agents.gateway import Card, Gateway
 from bench.agents.links import Route
 
@@ -36,6 +37,7 @@ class Call(Generic[_T]):
         self.card = 0
         self.own_card = 0
         self.own_keys = b""
+        self.memory_keys = b""
 
     def result(self) -> _T:
         assert self.done
@@ -57,48 +59,53 @@ class SimulatedClient:
 
     def __init__(self, clock: Clock, gateway: Gateway) -> None:
         self.on_completion: Callable[[], None] = lambda: None
+        self.has_memory_tier = bool(gateway.memory.capacity)
         self._clock = clock
         self._gateway = gateway
         self._cards = gateway.cards
 
     def submit_match_prefix(self, keys: Sequence[bytes], *, timeout: float) -> Call[int]:
-        holders = list(takewhile(bool, map(self._gateway.holder, keys)))
-        return self._lookup(len(holders), holders + [None] * (len(keys) - len(holders)))
+        found = list(takewhile(self._is_stored, keys))
+        return self._lookup(len(found), found, misses=len(keys) - len(found))
 
     def submit_exists(
         self, keys: Sequence[bytes], *, timeout: float, anchor: bytes | None = None
     ) -> Call[list[bool]]:
-        holders = list(map(self._gateway.own_holder if anchor else self._gateway.holder, keys))
-        call = self._lookup(list(map(bool, holders)), holders)
-        if anchor and (card := self._gateway.own_holder(anchor)):
+        if not anchor:
+            return self._lookup(list(map(self._is_stored, keys)), keys)
+        holders = list(map(self._gateway.own_holder, keys))
+        call = self._locate(list(map(bool, holders)), holders, bytes(len(keys)))
+        if card := self._gateway.own_holder(anchor):
             call.card = card.id
+            card.contents.look_up(keys)
         return call
 
     def submit_anchor(self, hashes: Sequence[bytes], *, timeout: float, extend: bool = False) -> Call[bool]:
         self._gateway.anchor(hashes)
-        return self._lookup(True, [])
+        return self._locate(True, [], b"")
 
     def submit_get(
         self, keys: Sequence[bytes], buffers: Sequence[Block], *, timeout: float, keep_copy: bool = True
     ) -> Call[list[GetResult]]:
+        gateway = self._gateway
         call: Call[list[GetResult]] = Call()
         results = dict.fromkeys(keys, GetResult(Status.MISS, 0))
-        sizes: dict[Card, dict[bytes, int]] = {}
-        for key, buffer in zip(keys, buffers, strict=True):
-            card = self._gateway.holder(key)
-            assert card, "a connector reads only what a lookup has found, and nothing is evicted"
-            sizes.setdefault(card, {})[key] = block_size(buffer)
+        parts = gateway.start_read(keys)
 
-        def on_end(card: Card, count: int) -> None:
-            for key, size in islice(sizes.pop(card).items(), count):
-                results[key] = GetResult(Status.OK, size)
-                if keep_copy:
-                    self._gateway.keep_copy(key, size)
-            if not sizes:
+        def on_end(route: Route, count: int) -> None:
+            arrived = parts.pop(route)[:count]
+            results.update((key, GetResult(Status.OK, self._cards.values[key].size)) for key in arrived)
+            if route is not gateway.memory_reads:
+                gateway.fill_memory(arrived)
+                if keep_copy and gateway.has_peers:
+                    gateway.copier.add(filterfalse(gateway.own_holder, arrived), gateway.own[0])
+            if not parts:
                 self._finish_after(_TRANSFER_LATENCY, call, list(results.values()))
 
-        for card in list(sizes):
-            self._transfer(self._gateway.reads[card], sizes[card].values(), timeout, partial(on_end, card))
+        if not parts:
+            self._finish_after(_TRANSFER_LATENCY, call, list(results.values()))
+        for route, part in list(parts.items()):
+            self._transfer(route, part, timeout, partial(on_end, route))
         return call
 
     def submit_put(
@@ -107,21 +114,20 @@ class SimulatedClient:
         buffers: Sequence[Block],
         prefix: Sequence[bytes] = (),
         *,
-        anchor: bytes,
         timeout: float,
+        anchor: bytes | None = None,
         trailing: bool = False,
+        memory_only: bool = False,
     ) -> Call[list[Status]]:
-        call: Call[list[Status]] = Call()
-        card = self._gateway.own_holder(anchor)
+        parent = prefix[-1] if prefix else None
+        for key, buffer in zip(keys, buffers, strict=True):
+            self._cards.values[key] = Value(block_size(buffer), None if trailing else parent, trailing)
+            parent = key
+        card = self._gateway.own_holder(anchor) if anchor else None
+        if memory_only:
+            return self._put_into_memory(keys, card, timeout)
         assert card, "a connector anchors a prompt before it stores the prompt"
-
-        def on_end(count: int) -> None:
-            self._cards.add(keys[:count], card)
-            results = [Status.OK] * count + [Status.NOT_STORED] * (len(keys) - count)
-            self._finish_after(_TRANSFER_LATENCY, call, results)
-
-        self._transfer(self._gateway.writes[card], map(block_size, buffers), timeout, on_end)
-        return call
+        return self._write_through(keys, card, timeout)
 
     def is_busy(self, buffer: Block) -> bool:
         return False
@@ -140,23 +146,74 @@ class SimulatedClient:
     def count_restored_tokens(self, tokens: int) -> None:
         """Do nothing, like `count_misses`."""
 
-    def _lookup(self, value: _T, holders: Sequence[Card | None]) -> Call[_T]:
+    def _is_stored(self, key: bytes) -> bool:
+        return key in self._gateway.memory or bool(self._gateway.holder(key))
+
+    def _lookup(self, value: _T, keys: Sequence[bytes], misses: int = 0) -> Call[_T]:
+        """Search the memory and the cards for `keys`, and report `misses` further keys as absent."""
+        memory = self._gateway.memory
+        holders = [*map(self._gateway.holder, keys), *[None] * misses]
+        in_memory = bytes(key in memory for key in keys) + bytes(misses)
+        memory.look_up(keys)
+        for card in set(filter(None, holders)):
+            card.contents.look_up(keys)
+        call = self._locate(value, holders, in_memory)
+        if self.has_memory_tier:
+            call.memory_keys = in_memory
+        return call
+
+    def _locate(self, value: _T, holders: Sequence[Card | None], in_memory: bytes) -> Call[_T]:
+        """Return a lookup's call, which names the farthest source of its keys."""
         call: Call[_T] = Call()
         own = self._gateway.own
-        found = [card for card in holders if card]
+        places = list(zip(holders, in_memory, strict=True))
+        on_cards = [card for card, is_in_memory in places if card and not is_in_memory]
         if self._gateway.has_peers:
-            call.own_card = next((card for card in found if card in own), own[0]).id
-            call.own_keys = bytes(card in own for card in holders)
-        peers = [card for card in found if card not in own]
-        call.card = (peers or found)[-1].id if found else call.own_card
-        self._finish_after(LOOKUP_SECONDS + _SECONDS_PER_FOUND_KEY * len(found), call, value)
+            call.own_card = next((card for card in holders if card and card in own), own[0]).id
+            call.own_keys = bytes(is_in_memory or card in own for card, is_in_memory in places)
+        if on_cards:
+            on_peers = [card for card in on_cards if card not in own]
+            call.card = (on_peers or on_cards)[-1].id
+        else:
+            call.card = MEMORY_CARD if any(in_memory) else call.own_card
+        found = len(on_cards) + sum(in_memory)
+        self._finish_after(LOOKUP_SECONDS + _SECONDS_PER_FOUND_KEY * found, call, value)
+        return call
+
+    def _write_through(self, keys: Sequence[bytes], card: Card, timeout: float) -> Call[list[Status]]:
+        call: Call[list[Status]] = Call()
+
+        def on_end(count: int) -> None:
+            self._cards.store(keys[:count], card)
+            self._gateway.fill_memory(keys)
+            self._gateway.copier.end_put()
+            results = [Status.OK] * count + [Status.NOT_STORED] * (len(keys) - count)
+            self._finish_after(_TRANSFER_LATENCY, call, results)
+
+        self._gateway.copier.begin_put()
+        self._transfer(self._gateway.writes[card], keys, timeout, on_end)
+        return call
+
+    def _put_into_memory(
+        self, keys: Sequence[bytes], card: Card | None, timeout: float
+    ) -> Call[list[Status]]:
+        """Copy values into the memory tier, from which the gateway later writes them to `card`, if given."""
+        call: Call[list[Status]] = Call()
+
+        def on_end(count: int) -> None:
+            self._gateway.fill_memory(keys[:count])
+            if card:
+                self._gateway.copier.add(keys[:count], card)
+            self._finish_after(_TRANSFER_LATENCY, call, [Status.NOT_STORED] * len(keys))
+
+        self._transfer(self._gateway.memory_writes, keys, timeout, on_end)
         return call
 
     def _transfer(
-        self, route: Route, sizes: Iterable[int], timeout: float, on_end: Callable[[int], None]
+        self, route: Route, keys: Iterable[bytes], timeout: float, on_end: Callable[[int], None]
     ) -> None:
         """Transfer values in order. `on_end` receives the number of completely transferred values."""
-        ends = list(accumulate(sizes))
+        ends = list(accumulate(self._cards.values[key].size for key in keys))
 
         def count_values(missing: float) -> None:
             on_end(bisect_right(ends, ends[-1] - missing))

@@ -199,8 +199,9 @@ class Simulation:
 
     def _create_gateway(self, server: Server) -> Gateway:
         has_peers = self.setup.engines > 1 and self.setup.system != AKV_UNSHARED
-        scale = self.model.emulated.scale
-        return Gateway(self._cards, server, has_peers=has_peers, scale=scale)
+        memory_gib = self.setup.tier_gib if self.setup.system == AKV_ALONE else 0
+        memory_bytes = memory_gib * 2**30 / self.model.emulated.scale
+        return Gateway(self._cards, server, has_peers=has_peers, memory_bytes=memory_bytes)
 
     def _connect(self) -> SimulatedClient:
         return SimulatedClient(self.clock, self._gateways[self._starting_server])

@@ -1,4 +1,4 @@
-"""The simulated gateways of `bench.agents` place and find values as the real gateways do."""
+"""The simulated gateways of `bench.agents` use their memory and their cards as the real gateways do."""
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
@@ -6,6 +6,7 @@ from functools import partial
 from typing import Any
 
 from akv_client import Client, connect
+from akv_client.values import MEMORY_CARD
 
 from akv.cli.local.process import DEFAULT_TIMEOUT
 from bench.agents.client import SimulatedClient
@@ -16,6 +17,7 @@ from tests.support.engine_testbed import GATEWAY_SETTINGS
 from tests.support.own_cards import run_servers
 
 SERVERS = 3
+MEMORY_BYTES = 64 << 20
 # Each turn has its server, and the step between the blocks that it reads. Skipped blocks leave gaps.
 TURNS = [(0, 1), (1, 1), (0, 1), (2, 2), (1, 3), (2, 1), (0, 1)]
 HASHES = [f"hash {position}".encode() for position in range(2 * len(TURNS))]
@@ -43,21 +45,28 @@ def converse(clients: Sequence[Client | SimulatedClient], settle: Callable[[Any]
         stored = anchored(client.submit_exists, KEYS[: start + 2])
         yield stored.result(), stored.card == stored.own_card
         new = KEYS[start : start + 2]
-        yield anchored(client.submit_put, new, buffers(new), KEYS[:start]).result()
+        # One turn's store is dropped, so that its values reach the card through the memory tier.
+        yield anchored(client.submit_put, new, buffers(new), KEYS[:start], memory_only=turn == 4).result()
+        if turn == 1:
+            refill = KEYS[start + 2 : start + 3]
+            yield call(client.submit_put, refill, buffers(refill), new, memory_only=True).result()
         for other in clients:
             for lookup in (other.submit_match_prefix, other.submit_exists):
                 found = call(lookup, KEYS)
-                yield found.result(), found.own_keys, found.card == found.own_card
+                yield found.result(), found.own_keys, found.memory_keys
+                yield found.card == found.own_card, found.card == MEMORY_CARD
 
 
 def test_model_agrees_with_the_real_gateways() -> None:
     clock = Clock()
     hosts = [Server(clock) for _ in range(SERVERS)]
     cards = Cards(clock, hosts, SERVERS, seed=1)
-    models = [SimulatedClient(clock, Gateway(cards, host, has_peers=True)) for host in hosts]
+    gateways = [Gateway(cards, host, has_peers=True, memory_bytes=MEMORY_BYTES) for host in hosts]
+    models = [SimulatedClient(clock, gateway) for gateway in gateways]
     expected = list(converse(models, lambda _request: clock.sleep(1)))
 
-    with run_servers(SERVERS, settings=GATEWAY_SETTINGS) as servers, ExitStack() as stack:
+    settings = {**GATEWAY_SETTINGS, "memory_tier_size": MEMORY_BYTES}
+    with run_servers(SERVERS, settings=settings) as servers, ExitStack() as stack:
 
         def settle(request: Any) -> None:
             request.result()
@@ -65,6 +74,7 @@ def test_model_agrees_with_the_real_gateways() -> None:
                 server.wait_for_copies()
 
         clients = [
-            stack.enter_context(connect(server.gateway.socket, namespace="test")) for server in servers
+            stack.enter_context(connect(server.gateway.socket, namespace="test", immutable_values=True))
+            for server in servers
         ]
         assert list(converse(clients, settle)) == expected

@@ -8,13 +8,15 @@ from pathlib import Path
 
 import pytest
 from akv_client import Status
+from akv_client.values import MEMORY_CARD
 
 from akv.cli.replay.synthetic_agents import generate_agents
 from akv.cli.replay.trace import Conversation, Turn
 from bench.agents.client import SimulatedClient
 from bench.agents.clock import Alarm, Clock
 from bench.agents.conversations import Corpus, Session
-from bench.agents.gateway import MAX_PENDING_COPY_BYTES, Cards, Gateway
+from bench.agents.eviction import PrefixCache, Value
+from bench.agents.gateway import Cards, Gateway
 from bench.agents.links import Link, Server
 from bench.agents.models import SIMULATED_MODELS
 from bench.agents.report import tables
@@ -130,24 +132,55 @@ def test_read_is_limited_by_drives_network_or_cores(
     assert ends == pytest.approx([seconds])
 
 
-def test_copies_yield_to_stores_and_are_shed_beyond_their_limit() -> None:
+def test_cache_evicts_the_least_recently_used_conversation_from_its_end() -> None:
+    cache = PrefixCache(capacity=3)
+    cache.insert(b"a1", Value(1))
+    cache.insert(b"a2", Value(1, parent=b"a1"))
+    cache.insert(b"state", Value(1, trailing=True))
+    cache.insert(b"b1", Value(1))
+    cache.insert(b"b2", Value(1, parent=b"b1"))
+    cache.look_up([b"a2", b"state"])
+    assert cache.evict() == [b"state", b"b2"]
+    cache.capacity = 0
+    assert cache.evict() == [b"b1", b"a2", b"a1"]
+
+
+def test_memory_keeps_what_a_card_evicts_and_does_not_wait_for_the_card() -> None:
     clock = Clock()
-    servers = [Server(clock), Server(clock)]
-    cards = Cards(clock, servers, count=2, seed=1)
-    own, peer = cards.all
+    server = Server(clock)
+    cards = Cards(clock, [server], count=1, seed=1)
+    client = SimulatedClient(clock, Gateway(cards, server, has_peers=False, memory_bytes=200))
     keys = [b"1", b"2", b"3"]
-    size = MAX_PENDING_COPY_BYTES // 2
-    cards.add(keys, peer)
-    cards.set_rate(size)
-    assert Gateway(cards, servers[0], has_peers=False).holder(keys[0]) is None
-    gateway = Gateway(cards, servers[0], has_peers=True)
-    for key in keys:
-        gateway.keep_copy(key, size)
-    unsent: list[float] = []
-    gateway.writes[own].send("client", size, 1.1, unsent.append)
+    buffers = [memoryview(bytes(100))] * 3
+    client.submit_anchor([b"prompt"], timeout=1)
+    client.submit_put(keys, buffers, anchor=b"prompt", timeout=1)
+    cards.set_capacity(100)
+    cards.set_rate(1)
+    on_card = client.submit_exists(keys, anchor=b"prompt", timeout=1)
+    found = client.submit_match_prefix(keys, timeout=1)
+    read = client.submit_get(keys, buffers, timeout=1)
+    clock.sleep(0.01)
+    assert on_card.result() == [True, False, False]
+    assert (found.result(), found.card, found.memory_keys) == (2, MEMORY_CARD, b"\1\1\0")
+    assert [result.status for result in read.result()] == [Status.OK, Status.OK, Status.MISS]
+
+
+def test_dropped_stores_reach_the_card_after_other_stores_unless_they_have_left_memory() -> None:
+    clock = Clock()
+    server = Server(clock)
+    cards = Cards(clock, [server], count=1, seed=1)
+    cards.set_rate(100)
+    gateway = Gateway(cards, server, has_peers=False, memory_bytes=200)
+    client = SimulatedClient(clock, gateway)
+    keys = [b"stored", b"kept", b"evicted"]
+    buffers = [memoryview(bytes(100))] * 2
+    client.submit_anchor([b"prompt"], timeout=1)
+    stored = client.submit_put(keys[:1], buffers[:1], anchor=b"prompt", timeout=60)
+    dropped = client.submit_put(keys[1:], buffers, anchor=b"prompt", memory_only=True, timeout=60)
+    clock.sleep(1.01)
+    assert (stored.result(), dropped.result()) == ([Status.OK], [Status.NOT_STORED] * 2)
     clock.sleep(60)
-    assert unsent == [0]
-    assert list(map(gateway.holder, keys)) == [own, own, peer]
+    assert list(filter(gateway.holder, keys)) == [b"stored", b"kept"]
 
 
 def test_shared_file_system_moves_the_other_servers_stripes_over_the_network() -> None:
