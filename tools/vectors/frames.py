@@ -6,7 +6,8 @@ import struct
 
 HEADER = struct.Struct("<IIHHIQII")
 ENTRY = struct.Struct("<32sQIHH")
-VERSION = 2
+OLDEST_VERSION = 2
+VERSION = 3
 RELEASE = 0x0001  # 0.1, which every gateway serves
 REPLY, ERROR = 0x8000, 0xFFFF
 HELLO, CANCEL, REPORT, PUT, GET, EXISTS, DELETE, STATS, REGISTER = range(1, 10)
@@ -38,7 +39,9 @@ def hello(features: int, arena_bytes: int = 0) -> bytes:
     """Build an unauthenticated HELLO for the namespace `default`, with the nonce 00 01 02 and so on."""
     name = b"default"
     fixed = (
-        struct.pack("<HHHHQ", VERSION, VERSION, features, RELEASE, arena_bytes) + bytes(range(32)) + bytes(32)
+        struct.pack("<HHHHQ", OLDEST_VERSION, VERSION, features, RELEASE, arena_bytes)
+        + bytes(range(32))
+        + bytes(32)
     )
     return frame(HELLO, fixed + struct.pack("<H", len(name)) + name, request=1)
 

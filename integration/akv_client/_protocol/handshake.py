@@ -19,6 +19,7 @@ FEATURE_FENCE = 16
 FEATURE_IMMUTABLE_VALUES = 32
 NONCE_BYTES = 32
 
+_OLDEST_VERSION = 2  # It lacks only the memory tier, which a gateway must grant before it is used.
 _VERSION = 3
 _MAX_FRAME = 2 << 30  # Keeps the length of any request, with its prefix, within 32 bits.
 _REQUEST = struct.Struct("<HHHBBQ32s32sH")
@@ -80,7 +81,7 @@ class Handshake:
         """Return the next HELLO frame, with its header."""
         first, second = map(int, RELEASE.split(".")[:2])
         body = _REQUEST.pack(
-            _VERSION,
+            _OLDEST_VERSION,
             _VERSION,
             self._features,
             second,
@@ -124,7 +125,7 @@ class Handshake:
             )
         limits = Limits(*fields)
         if (
-            version != _VERSION
+            not _OLDEST_VERSION <= version <= _VERSION
             or limits.features & ~self._features
             or bool(limits.features & FEATURE_ARENA) != bool(limits.arena_bytes)
             or 0 in (limits.max_batch, limits.credits, limits.max_value, limits.max_entries)

@@ -4,6 +4,7 @@ import subprocess
 
 from akv_client import LoadMiss, Status
 from akv_client._protocol import handshake, wire
+from akv_client.values import MEMORY_CARD
 
 from tests.support.paths import REPO_ROOT
 
@@ -21,6 +22,7 @@ COUNTERPARTS = {
     "ANCHORED": "kAnchored",
     "TRAILING": "kTrailing",
     "NO_COPY": "kNoCopy",
+    "MEMORY_ONLY": "kMemoryOnly",
     "AUTH_REQUIRED": "FrameStatus::auth_required",
     "AUTH_FAILED": "FrameStatus::auth_failed",
     "UNSUPPORTED": "FrameStatus::unsupported",
@@ -36,7 +38,9 @@ COUNTERPARTS = {
     "FEATURE_PIDFD": "kFeaturePidfd",
     "FEATURE_RELEASE_SOCKET": "kFeatureReleaseSocket",
     "FEATURE_FENCE": "kFeatureFence",
+    "FEATURE_IMMUTABLE_VALUES": "kFeatureImmutableValues",
     "NONCE_BYTES": "kNonceBytes",
+    "_OLDEST_VERSION": "kOldestVersion",
     "_VERSION": "kVersion",
 }
 # The native code does not check these limits.
@@ -52,6 +56,7 @@ def test_python_constants_match_the_header() -> None:
         **{f"EntryStatus::{status.name.lower()}": status.value for status in Status},
         **{f"MissReason::load_{reason.name.lower()}": reason.value for reason in LoadMiss},
         "kMagic": int.from_bytes(wire.MAGIC, "little"),
+        "kMemoryCard": MEMORY_CARD,
         "kHeaderBytes": wire.HEADER.size,
         "kWelcomeBytes": handshake._REPLY.size,
     }
