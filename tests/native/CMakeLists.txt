@@ -28,7 +28,7 @@ if(AKV_PYTHON)
   target_link_libraries(client_module PRIVATE akv_client Python::Module)
 endif()
 
-foreach(part base nvme transport card kv arena gateway softcard client)
+foreach(part base nvme transport card kv arena memory gateway softcard client)
   akv_add_tests(${part})
   target_link_libraries(${part}_tests PRIVATE akv_${part} akv_test_paths GTest::gtest_main)
   gtest_discover_tests(${part}_tests DISCOVERY_MODE PRE_TEST PROPERTIES TIMEOUT 120)

@@ -89,6 +89,7 @@ class Dataplane:
             "state_dir": str(directory),
             "status_file": str(directory / "status.prom"),
             "shared_memory_size": 256 << 20,
+            "memory_tier_size": 0,  # Most tests are about the cards.
             # Long enough for a healthy card on a loaded machine.
             "io_timeout_ms": 5000,
             "lookup_timeout_ms": 5000,
@@ -200,6 +201,10 @@ class Dataplane:
 
     def wait_counter(self, name: str, value: int, seconds: float = DEFAULT_TIMEOUT) -> None:
         wait_until(lambda: self.counter(name) == value, f"{name} = {value}", seconds)
+
+    def wait_for_memory_pages(self, size: int) -> None:
+        """Wait until the memory tier can take `size` bytes. It prepares pages once a client may use it."""
+        wait_until(lambda: self.counter("memory_tier_ready_bytes") >= size, "the memory tier's pages")
 
     def descriptors(self) -> int:
         return len(descriptors(self.running.pid))

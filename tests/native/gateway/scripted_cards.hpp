@@ -120,6 +120,7 @@ class ScriptedQueue final : public card::IoQueue {
   std::uint32_t max_value{4U << 20U};
   std::size_t depth{1024};
   bool is_ready{true};
+  bool is_software{false};
   bool skips_checksum{false};            // like a software card with drives
   bool hold{false};                      // commands stay in `held` until the test completes them
   std::optional<card::IoOp> hold_op;     // likewise, for one opcode only
@@ -236,7 +237,8 @@ class ScriptedCards final : public card::CardSet {
   }
   [[nodiscard]] card::CardCondition condition(std::size_t /*worker*/,
                                               std::string_view serial) noexcept override {
-    return {queues[index_of(serial)].capacity, queues[index_of(serial)].slow};
+    const ScriptedQueue& card = queues[index_of(serial)];
+    return {.capacity_bytes = card.capacity, .slow = card.slow, .is_software = card.is_software};
   }
   [[nodiscard]] std::vector<card::CardSnapshot> status() const override { return {}; }
   [[nodiscard]] bool stop(std::chrono::milliseconds /*deadline*/) override { return true; }
