@@ -83,6 +83,7 @@ nav:
       - design/placement.md
       - design/peers.md
       - design/eviction.md
+      - design/memory-tier.md
       - design/local-io.md
       - design/overload.md
       - design/clears.md
