@@ -35,6 +35,16 @@ EvictionPolicy::Time policy_time() noexcept {
 
 }  // namespace
 
+Tier::Claim::Claim(Tier& tier, const kv::CardKey& key) : tier_(tier) {
+  const std::lock_guard lock(tier_.mutex_);
+  position_ = tier_.claims_.emplace(key, this);
+}
+
+Tier::Claim::~Claim() {
+  const std::lock_guard lock(tier_.mutex_);
+  tier_.claims_.erase(position_);
+}
+
 // An orphan is still useful here, because a card or the engine itself may have its parent.
 Tier::Tier(std::atomic<std::uint64_t>& reclaimed_bytes)
     : reclaimed_bytes_(reclaimed_bytes),
@@ -66,7 +76,7 @@ std::shared_ptr<const Value> Tier::find(const kv::CardKey& key, Use use) {
   std::shared_ptr<const Value> value = found->second.value;
   lock.unlock();
   if (!value->seems_reclaimed()) return value;
-  erase(key, value.get());
+  drop_reclaimed(key, *value);
   return nullptr;
 }
 
@@ -90,25 +100,39 @@ std::shared_ptr<Value> Tier::allocate(std::size_t bytes) {
   return value;
 }
 
-void Tier::insert(const kv::CardKey& key, std::shared_ptr<const Value> value,
-                  const std::function<bool()>& is_current) {
+void Tier::insert(const Claim& claim, std::shared_ptr<const Value> value) {
   const kv::Envelope& envelope = value->envelope;
   const Lineage lineage{
       .namespace_id = envelope.namespace_id, .parent = envelope.link.parent, .flags = envelope.link.flags};
   const std::lock_guard lock(mutex_);
-  if (values_.contains(key) || !is_current()) return;
+  const kv::CardKey& key = claim.position_->first;
+  if (!claim.is_valid_ || values_.contains(key)) return;
   const auto handle = policy_.insert({key, sizeof key}, lineage, value->allocated_bytes(), policy_time());
   values_.emplace(key, Stored{std::move(value), handle});
 }
 
-void Tier::erase(const kv::CardKey& key, const Value* damaged) {
-  std::shared_ptr<const Value> erased;
+void Tier::invalidate(const kv::CardKey& key, const Claim* spared) {
+  std::shared_ptr<const Value> removed;
+  const std::lock_guard lock(mutex_);
+  removed = remove(key);
+  for (auto [next, end] = claims_.equal_range(key); next != end; ++next) {
+    if (next->second != spared) next->second->is_valid_ = false;
+  }
+}
+
+// The caller holds a reference to `value`, so the value is not destroyed under the lock.
+void Tier::drop_reclaimed(const kv::CardKey& key, const Value& value) {
   const std::lock_guard lock(mutex_);
   const auto found = values_.find(key);
-  if (found == values_.end() || (damaged != nullptr && found->second.value.get() != damaged)) return;
-  if (damaged != nullptr) reclaimed_bytes_ += damaged->envelope.total_length;
-  policy_.erase(found->second.handle);
-  erased = values_.extract(found).mapped().value;
+  if (found != values_.end() && found->second.value.get() == &value)
+    reclaimed_bytes_ += remove(key)->envelope.total_length;
+}
+
+std::shared_ptr<const Value> Tier::remove(const kv::CardKey& key) {
+  const auto node = values_.extract(key);
+  if (!node) return nullptr;
+  policy_.erase(node.mapped().handle);
+  return node.mapped().value;
 }
 
 std::uint64_t Tier::value_limit() const noexcept {
@@ -156,7 +180,7 @@ bool Tier::drop_reclaimed_values() {
     const std::shared_ptr<const Value> value = next->second.value;
     lock.unlock();
     if (!value->is_reclaimed()) continue;
-    erase(last_checked_, value.get());
+    drop_reclaimed(last_checked_, *value);
     found_any = true;
   }
   return found_any;

@@ -4,7 +4,6 @@
 #include <atomic>
 #include <cstddef>
 #include <cstdint>
-#include <functional>
 #include <map>
 #include <memory>
 #include <mutex>
@@ -21,10 +20,27 @@ namespace akv::memory {
 // clear or a new secret makes the values unreachable, as on a card.
 //
 // The tier's own thread does all slow work: it faults pages in ahead of the fills, follows the capacity, and
-// finds the values that the kernel has reclaimed. Thread-safe. No Value may outlive the tier.
+// finds the values that the kernel has reclaimed. Thread-safe. No Value or Claim may outlive the tier.
 class Tier {
  public:
   using Use = EvictionPolicy::Use;
+
+  // The right to insert a key, which invalidate() withdraws. Take it before a card is read or written, so
+  // that a value that is replaced or deleted meanwhile stays out of the tier.
+  class Claim {
+   public:
+    Claim(Tier& tier, const kv::CardKey& key);
+    ~Claim();
+    Claim(const Claim&) = delete;
+    Claim& operator=(const Claim&) = delete;
+
+   private:
+    friend class Tier;
+
+    Tier& tier_;
+    std::multimap<kv::CardKey, Claim*>::iterator position_;
+    bool is_valid_{true};
+  };
 
   // The capacity starts at 0. Adds the size of each value that the kernel took to `reclaimed_bytes`. Throws
   // std::system_error.
@@ -43,12 +59,12 @@ class Tier {
   // Returns memory for a new value, and evicts other values if necessary. Never waits for a page fault, but
   // returns null if too few pages are ready.
   [[nodiscard]] std::shared_ptr<Value> allocate(std::size_t bytes);
-  // Adds a value, unless the key is present or `is_current` returns false. No erase() can run between that
-  // call and the insertion.
-  void insert(const kv::CardKey& key, std::shared_ptr<const Value> value,
-              const std::function<bool()>& is_current);
-  // Removes the key. With `damaged`, only that value is removed, and it counts as reclaimed.
-  void erase(const kv::CardKey& key, const Value* damaged = nullptr);
+  // Adds a value under the claim's key, unless the key is present or the claim was withdrawn.
+  void insert(const Claim& claim, std::shared_ptr<const Value> value);
+  // Removes the key, and withdraws all claims to it except `spared`.
+  void invalidate(const kv::CardKey& key, const Claim* spared = nullptr);
+  // Removes a value that has lost a page, unless the key has another value by now.
+  void drop_reclaimed(const kv::CardKey& key, const Value& value);
 
   [[nodiscard]] std::uint64_t capacity() const noexcept { return capacity_; }
   [[nodiscard]] std::uint64_t used_bytes() const noexcept { return pool_.used_bytes(); }
@@ -62,6 +78,7 @@ class Tier {
 
   [[nodiscard]] std::uint64_t value_limit() const noexcept;
   [[nodiscard]] bool evict();
+  [[nodiscard]] std::shared_ptr<const Value> remove(const kv::CardKey& key);  // requires mutex_
   void wake();
 
   // These methods run on the tier's thread. Each step returns true if another step may be useful.
@@ -80,6 +97,7 @@ class Tier {
   std::mutex
       mutex_;  // A Value must be destroyed without this lock, because its destructor makes system calls.
   std::map<kv::CardKey, Stored> values_;
+  std::multimap<kv::CardKey, Claim*> claims_;
   EvictionPolicy policy_;
   kv::CardKey last_checked_{};
 

@@ -39,7 +39,7 @@ class GatewayMemory : public GatewayBlock {
     for (const unsigned number : keys) {
       kv::EngineKey key;
       std::ranges::copy(key_of(number), key.begin());
-      harness.shared.memory_tier->erase(deriver.value_key(key));
+      harness.shared.memory_tier->invalidate(deriver.value_key(key));
     }
   }
   std::uint64_t memory_hits() { return harness.counter(Counter::memory_hits); }
@@ -109,7 +109,10 @@ TEST_F(GatewayMemory, SlowReadDoesNotBringBackAReplacedValue) {
   ASSERT_EQ(store(1, 1), EntryStatus::ok);
   empty_tier({1});
   auto other = put_overtakes_get(allocate(kLength));
-  empty_tier({1});
+  // Remove the new value, which would itself keep the old one out.
+  const kv::CardKey key = queue().values.begin()->first;
+  memory::Tier& tier = *harness.shared.memory_tier;
+  tier.drop_reclaimed(key, *tier.find(key, memory::Tier::Use::read));
   std::swap(queue().values, other);
   queue().resume();
   ASSERT_EQ(client.reply()->entry(0), EntryStatus::ok);

@@ -54,7 +54,7 @@ class MemoryTier : public testing::Test {
                        .total_length = static_cast<std::uint32_t>(size),
                        .value_crc = value->write_and_checksum(bytes_of(number, size))};
     if (parent != 0) value->envelope.link.set_parent(key_of(parent));
-    tier.insert(key_of(number), value, [] { return true; });
+    tier.insert(Tier::Claim(tier, key_of(number)), value);
     return true;
   }
   // Retries, because the tier's thread borrows ready pages to check them.

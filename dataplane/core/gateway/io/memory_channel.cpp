@@ -51,7 +51,7 @@ Outcome MemoryChannel::read(const Keyspace& keyspace, Entry& entry, const memory
   if (is_intact && keyspace.cipher) is_intact = keyspace.cipher->open(value.envelope.key, entry.key, target);
   if (entry.memory_lost()) return Outcome::memory_lost;
   if (is_intact) return Outcome::ok;
-  tier_->erase(keyspace.keys.value_key(entry.key), &value);
+  tier_->drop_reclaimed(keyspace.keys.value_key(entry.key), value);
   return Outcome::not_found;
 }
 

@@ -4,14 +4,6 @@
 
 namespace akv::gateway {
 
-MemoryFill::MemoryFill(memory::Tier& tier, const WriteCounters& write_counters, const Keyspace& keyspace,
-                       const kv::EngineKey& key)
-    : tier_(tier),
-      write_counters_(write_counters),
-      card_key_(keyspace.keys.value_key(key)),
-      replacement_hash_(write_counters.replacement_hash(key)),
-      replacements_(write_counters.current(replacement_hash_)) {}
-
 // The bytes need no check here. If the client changes them meanwhile, they fail verification when read.
 void MemoryFill::capture(const kv::Envelope& first, std::span<const std::byte> value) {
   value_ = tier_.allocate(value.size());
@@ -40,12 +32,10 @@ void MemoryFill::capture(const Keyspace& keyspace, const Entry& entry) {
   if (entry.confirm_source()) value_ = std::move(value);
 }
 
-void MemoryFill::publish(const kv::Link& link, std::uint64_t own_replacements) {
-  if (value_ == nullptr || !replacements_) return;
+void MemoryFill::publish(const kv::Link& link) {
+  if (value_ == nullptr) return;
   value_->envelope.link = link;
-  tier_.insert(card_key_, value_, [&] {
-    return write_counters_.current(replacement_hash_) == *replacements_ + own_replacements;
-  });
+  tier_.insert(claim_, value_);
 }
 
 }  // namespace akv::gateway

@@ -2,13 +2,10 @@
 #pragma once
 
 #include <cstddef>
-#include <cstdint>
 #include <memory>
-#include <optional>
 #include <span>
 
 #include "gateway/io/batch.hpp"
-#include "gateway/io/write_counters.hpp"
 #include "memory/tier.hpp"
 
 namespace akv::gateway {
@@ -17,8 +14,7 @@ namespace akv::gateway {
 // before the card is read or written: a replacement or deletion of the key from then on cancels the fill.
 class MemoryFill {
  public:
-  MemoryFill(memory::Tier& tier, const WriteCounters& write_counters, const Keyspace& keyspace,
-             const kv::EngineKey& key);
+  MemoryFill(memory::Tier& tier, const kv::CardKey& key) : tier_(tier), claim_(tier, key) {}
 
   // Copies the value that a GET has read, before it is decrypted. `first` is the envelope of fragment 0.
   void capture(const kv::Envelope& first, std::span<const std::byte> value);
@@ -27,16 +23,13 @@ class MemoryFill {
   // False if the tier had no memory for the value.
   [[nodiscard]] bool is_captured() const noexcept { return value_ != nullptr; }
 
-  // Adds the captured value, if any, to the tier. `own_replacements` is 1 if the fill's own PUT has counted
-  // itself as a replacement of the key, and otherwise 0.
-  void publish(const kv::Link& link, std::uint64_t own_replacements = 0);
+  // Adds the captured value, if any, to the tier.
+  void publish(const kv::Link& link);
+  [[nodiscard]] const memory::Tier::Claim& claim() const noexcept { return claim_; }
 
  private:
   memory::Tier& tier_;
-  const WriteCounters& write_counters_;
-  kv::CardKey card_key_;
-  std::uint64_t replacement_hash_;
-  std::optional<std::uint64_t> replacements_;
+  memory::Tier::Claim claim_;
   std::shared_ptr<memory::Value> value_;
 };
 

@@ -1,5 +1,4 @@
-// Prevents a copy to a card or to the memory tier from bringing back a value that was deleted or replaced
-// during the copy.
+// Prevents a copy between cards from writing back a value that was deleted or replaced during the copy.
 #pragma once
 
 #include <array>
@@ -28,11 +27,6 @@ class WriteCounters {
   // Selects a second counter for the key, which only DELETE requests advance. The result is odd, whereas
   // hash() is even, so a PUT of another key is never mistaken for a deletion.
   [[nodiscard]] std::uint64_t deletion_hash(const kv::EngineKey& key) const noexcept { return ~hash(key); }
-  // Selects a third counter for the key, which only the requests that may change its value advance, once
-  // each.
-  [[nodiscard]] std::uint64_t replacement_hash(const kv::EngineKey& key) const noexcept {
-    return hash(key) + 2;
-  }
 
   // Returns the number of finished writes, or nullopt while a write is in progress.
   [[nodiscard]] std::optional<std::uint64_t> current(std::uint64_t key_hash) const noexcept {

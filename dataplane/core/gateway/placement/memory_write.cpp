@@ -5,51 +5,44 @@
 namespace akv::gateway {
 
 MemoryWrite::MemoryWrite(Fanout& fanout, Request& request)
-    : fanout_(fanout), request_(request), tier_(fanout.context().memory) {
+    : fanout_(fanout),
+      request_(request),
+      tier_(fanout.context().memory),
+      may_change_values_(request.op == Op::remove || !request.has_immutable_values) {
   if (tier_ == nullptr || request.stores_markers()) return;
-  if (request.op == Op::put && request.uses_memory) plan_fills();
-  if (request.op == Op::remove || !request.has_immutable_values) begin_replacements();
-}
-
-void MemoryWrite::plan_fills() {
-  const Keyspace& keyspace = *request_.keyspace;
-  for (std::uint32_t i = 0; i < request_.entries.size(); ++i) {
-    const Entry& entry = request_.entries[i];
-    if (entry.resolved()) continue;
-    if (request_.has_immutable_values && fanout_.find_in_memory(entry.key, memory::Tier::Use::read)) continue;
-    fills_.push_back(
-        {i, std::make_shared<MemoryFill>(*tier_, fanout_.context().write_counters, keyspace, entry.key)});
-  }
-}
-
-void MemoryWrite::begin_replacements() {
-  WriteCounters& write_counters = fanout_.context().write_counters;
-  for (const Entry& entry : request_.entries) {
-    if (entry.resolved()) continue;
-    replacements_.push_back(write_counters.replacement_hash(entry.key));
-    write_counters.begin_write(replacements_.back());
-    tier_->erase(request_.keyspace->keys.value_key(entry.key));
+  for (std::uint32_t i = 0; i < request.entries.size(); ++i) {
+    if (request.entries[i].resolved()) continue;
+    const kv::CardKey key = request.keyspace->keys.value_key(request.entries[i].key);
+    if (may_change_values_) {
+      tier_->invalidate(key);
+    } else if (tier_->find(key, memory::Tier::Use::read) != nullptr) {
+      continue;
+    }
+    const bool fills = request.op == Op::put && request.uses_memory;
+    writes_.push_back({i, key, fills ? std::make_shared<MemoryFill>(*tier_, key) : nullptr});
   }
 }
 
 void MemoryWrite::add_to_round() {
   if (std::exchange(is_copying_, true)) return;
-  for (const auto& [index, fill] : fills_)
-    request_.add_entry_to(fanout_.batch_for(kMemorySlot, Op::put), index).fill = fill;
+  for (const Write& write : writes_) {
+    if (write.fill)
+      request_.add_entry_to(fanout_.batch_for(kMemorySlot, Op::put), write.index).fill = write.fill;
+  }
 }
 
 Task<> MemoryWrite::finish() {
   // If no card was written, the values have not been copied yet.
-  if (request_.has_immutable_values) {
+  if (!may_change_values_ && !writes_.empty()) {
     add_to_round();
     co_await fanout_.run_round();
   }
-  for (const std::uint64_t hash : replacements_)
-    fanout_.context().write_counters.end_write(hash);
-  for (const auto& [index, fill] : fills_) {
-    if (!request_.has_immutable_values && request_.entries[index].outcome != Outcome::ok) continue;
+  for (const auto& [index, key, fill] : writes_) {
+    if (may_change_values_) tier_->invalidate(key, fill ? &fill->claim() : nullptr);
+    const bool is_current = !may_change_values_ || request_.entries[index].outcome == Outcome::ok;
+    if (!fill || !is_current) continue;
     if (!fill->is_captured()) fanout_.context().counters.add(Counter::memory_fills_skipped);
-    fill->publish(request_.link_at(request_.prefix.size() + index), replacements_.empty() ? 0 : 1);
+    fill->publish(request_.link_at(request_.prefix.size() + index));
   }
 }
 

@@ -13,8 +13,8 @@ namespace akv::gateway {
 
 // Create the object before the request sends a command to a card, and call finish() when it has its results.
 //
-// A request that may change a key's value erases the key from the tier, and keeps all other requests from
-// adding the key meanwhile. The tier therefore never has a value that the request has replaced or deleted.
+// A request that may change a key's value invalidates the key at its start and at its end. After the reply,
+// the tier therefore cannot have the old value, not even from a slow GET that overlapped with the request.
 class MemoryWrite {
  public:
   MemoryWrite(Fanout& fanout, Request& request);
@@ -25,20 +25,18 @@ class MemoryWrite {
   Task<> finish();
 
  private:
-  struct Fill {
+  struct Write {
     std::uint32_t index;  // of the request's entry
-    std::shared_ptr<MemoryFill> fill;
+    kv::CardKey key;
+    std::shared_ptr<MemoryFill> fill;  // null if the tier does not get the value
   };
-
-  void plan_fills();
-  void begin_replacements();
 
   Fanout& fanout_;
   Request& request_;
   memory::Tier* tier_;
-  std::vector<Fill> fills_;
+  bool may_change_values_;
+  std::vector<Write> writes_;
   bool is_copying_{false};
-  std::vector<std::uint64_t> replacements_;  // hashes for WriteCounters
 };
 
 }  // namespace akv::gateway

@@ -155,8 +155,7 @@ class Get {
   }
 
   [[nodiscard]] std::shared_ptr<MemoryFill> plan_fill(const kv::EngineKey& key) const {
-    const PlacementContext& context = fanout_.context();
-    return std::make_shared<MemoryFill>(*context.memory, context.write_counters, *request_.keyspace, key);
+    return std::make_shared<MemoryFill>(*fanout_.context().memory, request_.keyspace->keys.value_key(key));
   }
 
   void record_reads(const CardResult& result) {
