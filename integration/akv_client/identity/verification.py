@@ -84,7 +84,6 @@ class EngineInfo:
         min_tokens: The shortest hit that the engine loads.
         instance: A random id, used to detect that two URLs lead to the same engine.
         parallel_sizes: The number of ranks for each kind of parallelism.
-        can_add_cpu_tier: vLLM's CPU tier is off, and the engine's release can run the tier beside akv.
     """
 
     version: str
@@ -99,7 +98,6 @@ class EngineInfo:
     min_tokens: int = 0
     instance: str = field(default_factory=random_id)
     parallel_sizes: dict[str, int] = field(default_factory=dict)
-    can_add_cpu_tier: bool = False
 
     @property
     def is_hashing(self) -> bool:

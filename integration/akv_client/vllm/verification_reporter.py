@@ -19,9 +19,7 @@ from akv_client.identity.verification import (
     WorkerInfo,
 )
 from akv_client.transfer.block_store import BlockStore
-from akv_client.vllm import compat
 from akv_client.vllm.chunks.geometry import Geometry
-from akv_client.vllm.messages import Siblings
 from akv_client.vllm.request_keys import RequestKeys
 from akv_client.vllm.restore.record import Record
 
@@ -35,7 +33,6 @@ class VerificationReporter:
         config: VllmConfig,
         kv_config: KVCacheConfig,
         geometry: Geometry,
-        siblings: Siblings,
     ) -> None:
         self._store = store
         self._salts: dict[str, VerificationSalt] = {}
@@ -63,7 +60,6 @@ class VerificationReporter:
                 "prefill_context": parallel.prefill_context_parallel_size,
                 "decode_context": parallel.decode_context_parallel_size,
             },
-            can_add_cpu_tier=compat.ALLOWS_CPU_TIER and siblings is not Siblings.CPU_TIER,
         )
 
     def add(self, request: Request) -> None:
