@@ -9,6 +9,7 @@ from itertools import groupby
 from akv_client.identity.keys import part_key
 from akv_client.transfer.gateway import Gateway
 from akv_client.transfer.parts import Part
+from akv_client.values import Status
 
 
 async def keep_in_memory(
@@ -43,7 +44,7 @@ async def keep_in_memory(
             trailing=part.trailing,
             memory_only=True,
         )
-        await gateway.call("store", submit, miss=[])
+        await gateway.call("store", submit, miss=list[Status]())
 
 
 def _consecutive_runs(positions: Sequence[int]) -> list[list[int]]:

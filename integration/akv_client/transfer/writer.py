@@ -243,7 +243,8 @@ class Writer:
             if positions
         }
         for name, result in results.items():
-            store.written[name].update(compress(to_write[name], await completion(result)))
+            written = await completion(result)
+            store.written[name].update(compress(to_write[name], written))
             placement.stored[name].update(store.written[name])
         assert transfer.outcome is not None
         return transfer.outcome

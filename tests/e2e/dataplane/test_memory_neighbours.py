@@ -119,8 +119,10 @@ def test_tier_has_no_plaintext_of_an_encrypted_namespace(tmp_path: Path, card: C
     secrets = tmp_path / "secrets.yaml"
     secrets.touch(0o600)
     secrets.write_text(f'vault: "{secret.hex()}"\nsigned: "{secret.hex()}"\n')
-    settings = {"namespace_secrets": str(secrets), "namespaces": {"vault": {"encrypt": True}}}
-    with Dataplane(tmp_path, memory_tier_size=8 * MIB, **settings) as gateway:
+    namespaces = {"vault": {"encrypt": True}}
+    with Dataplane(
+        tmp_path, memory_tier_size=8 * MIB, namespace_secrets=str(secrets), namespaces=namespaces
+    ) as gateway:
         gateway.apply([TestCard.of(card)])
         for namespace in ("vault", "signed"):
             written, read = (os.urandom(1000) for _ in range(2))

@@ -7,6 +7,7 @@ import os
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from typing import Any
 
 import pytest
 from akv_client import Client, Status
@@ -40,7 +41,7 @@ def secret_file(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return file
 
 
-def start_gateway(directory: Path, **settings: object) -> Dataplane:
+def start_gateway(directory: Path, **settings: Any) -> Dataplane:
     secrets = directory / "secrets.yaml"
     secrets.touch(0o600)
     secrets.write_text("".join(f'{name}: "{SECRET.hex()}"\n' for name in ("vault", "signed", "default")))
@@ -84,7 +85,7 @@ class Prompt:
         self.hashes = random_keys(count)
         self.blocks = {part_key(each, b"kv"): os.urandom(BLOCK) for each in self.hashes}
         self.keys = list(self.blocks)
-        self.parts = {b"kv": Part(dict(enumerate(map(memoryview, self.blocks.values()))))}
+        self.parts = {b"kv": Part(dict(enumerate(memoryview(each) for each in self.blocks.values())))}
 
     def is_in_memory(self, store: BlockStore) -> bool:
         found = store.run(store.match_prefix(self.keys, math.inf))
@@ -168,10 +169,14 @@ def test_hits_in_memory_keep_a_dialog_on_its_card_without_reads(
             store.client.put(prompt.keys, list(prompt.blocks.values()), trailing=trailing) == [Status.OK] * 4
         )
     card.fault("retrieve", "hang")
-    for _ in range(15):  # This floods the card one and a half times.
-        refreshed = gateway.counter("prefix_blocks_refreshed")
+
+    def read_and_await_refresh() -> None:
+        goal = gateway.counter("prefix_blocks_refreshed") + 4
         assert count_hits(store.client, used.blocks) == 4
-        wait_until(lambda goal=refreshed + 4: gateway.counter("prefix_blocks_refreshed") >= goal, "a refresh")
+        wait_until(lambda: gateway.counter("prefix_blocks_refreshed") >= goal, "the refresh")
+
+    for _ in range(15):  # This floods the card one and a half times.
+        read_and_await_refresh()
         store_blocks(other, 4, BLOCK)
     assert card.hits() == 0
     assert other.exists(used.keys + unused.keys) == [True] * 4 + [False] * 4
