@@ -29,7 +29,9 @@ WAIT = 60
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[ShapedCluster]:
-    with ShapedCluster(cards=2, capacity=256 << 20, settings={"lookup_timeout_ms": 5000}) as cluster:
+    with ShapedCluster(
+        cards=2, capacity=256 << 20, settings={"lookup_timeout_ms": 5000, "memory_tier_size": 0}
+    ) as cluster:
         yield cluster
 
 

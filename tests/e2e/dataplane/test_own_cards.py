@@ -17,7 +17,12 @@ from tests.support.offload import BLOCK, CHUNK, FULL, Request, Worker, sharded_g
 from tests.support.own_cards import Server, run_servers
 
 VALUE = 10 << 20
-SETTINGS = {"lookup_timeout_ms": 30_000, "io_timeout_ms": 60_000, "thread_pool_size": 2}
+SETTINGS = {
+    "lookup_timeout_ms": 30_000,
+    "io_timeout_ms": 60_000,
+    "thread_pool_size": 2,
+    "memory_tier_size": 0,
+}
 CHAT = Request("", sharded_geometry({FULL: Group(BLOCK)}, ranks=[0]), block_bytes=VALUE * BLOCK // CHUNK)
 
 
@@ -95,16 +100,21 @@ def test_spread_placement_keeps_one_copy(start: Start) -> None:
     assert not any(engine.server.counter("prefix_blocks_copied") for engine in engines)
 
 
-@pytest.mark.parametrize("encrypt", [False, True])
-@pytest.mark.gate
-def test_sealed_copies_outlive_their_source(start: Start, tmp_path: Path, encrypt: bool) -> None:
+def sealing(directory: Path, encrypt: bool) -> dict[str, Any]:
+    """Return the arguments of `start` for a namespace with a secret."""
     secret = "ab" * 32
-    (tmp_path / "secret").write_text(secret)
-    secrets = tmp_path / "secrets.yaml"
+    (directory / "secret").write_text(secret)
+    secrets = directory / "secrets.yaml"
     secrets.write_text(f"default: {secret}")
     secrets.chmod(0o600)
     settings = {"namespace_secrets": str(secrets), "namespaces": {"default": {"encrypt": encrypt}}}
-    first, second = start(2, secret_file=str(tmp_path / "secret"), **settings)
+    return settings | {"secret_file": str(directory / "secret")}
+
+
+@pytest.mark.parametrize("encrypt", [False, True])
+@pytest.mark.gate
+def test_sealed_copies_outlive_their_source(start: Start, tmp_path: Path, encrypt: bool) -> None:
+    first, second = start(2, **sealing(tmp_path, encrypt))
     first.turn("ab")
     assert first.store.client.put([b"unfragmented"], [b"value"], timeout=60)
     for _ in range(2):
@@ -113,6 +123,22 @@ def test_sealed_copies_outlive_their_source(start: Start, tmp_path: Path, encryp
         assert buffer == b"value"
         assert second.turn("ab") == 2
         first.server.cards[0].stop()
+
+
+@pytest.mark.parametrize("encrypt", [False, True])
+def test_sealed_copies_reach_the_own_card_through_the_memory_tier(
+    start: Start, tmp_path: Path, encrypt: bool
+) -> None:
+    first, second = start(2, memory_tier_size=4 * VALUE, **sealing(tmp_path, encrypt))
+    server = second.server
+    server.cluster.wait_until(lambda: server.counter("memory_tier_ready_bytes") >= 3 * VALUE, "pages")
+    first.turn("ab")
+    assert second.turn("ab") == 2
+    assert server.counter("memory_tier_bytes") == server.counter("bytes_copied") == 2 * VALUE
+    first.server.cards[0].stop()
+    second.turn("wxyz")  # These chunks displace the copies from memory.
+    assert second.turn("ab") == 2
+    assert server.counter("memory_hits") == 0
 
 
 @pytest.mark.gate

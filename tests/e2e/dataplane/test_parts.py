@@ -25,7 +25,7 @@ Prompt = list[bytes]
 KIB, MIB = 1 << 10, 1 << 20
 NO_DEADLINE = math.inf
 # Every read must reach a card, and a busy test machine must not make a card look slow.
-SETTINGS = {"lookup_timeout_ms": 30_000, "io_timeout_ms": 60_000}
+SETTINGS = {"lookup_timeout_ms": 30_000, "io_timeout_ms": 60_000, "memory_tier_size": 0}
 
 
 @dataclass(frozen=True)

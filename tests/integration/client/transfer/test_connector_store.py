@@ -26,7 +26,7 @@ WAIT = 60
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[LocalCluster]:
-    with LocalCluster(settings={"lookup_timeout_ms": 5000}) as cluster:
+    with LocalCluster(settings={"lookup_timeout_ms": 5000, "memory_tier_size": 0}) as cluster:
         yield cluster
 
 
