@@ -17,12 +17,11 @@ from typing import Literal
 
 from controlplane.base.cgroups import available_memory
 from controlplane.base.logging import get_logger
+from controlplane.base.throughput import MEMORY_TIER_SHARE
 
 log = get_logger("dataplane")
 
 POLL_SECONDS = 1.0
-# The share of the available memory that `auto` takes. The rest remains for the page cache.
-_AUTO_SHARE = 0.75
 # The kernel marks pages as lazily freed in batches of up to 63, so a smaller probe could show no effect.
 _PROBE_BYTES = 256 * mmap.PAGESIZE
 _MADV_FREE = 8  # The module mmap of conda's Python lacks this constant.
@@ -63,7 +62,7 @@ class MemoryTierSize:
         if self.off_reason is not None:
             return 0
         if self._setting == "auto":
-            return int(self._available * _AUTO_SHARE)
+            return int(self._available * MEMORY_TIER_SHARE)
         # Pages that the kernel cannot take do not count as available, so the tier would limit itself.
         return min(self._setting, self._available) if self._is_reclaimable else self._setting
 

@@ -1,4 +1,4 @@
-"""Throughput estimates for a host's cores, links and drives, and the gateway's default worker count.
+"""Throughput estimates for a host's cores, links and drives, and the gateway's default share of the host.
 
 Rates are in bytes per second. `root` is the directory that contains /sys and /proc.
 """
@@ -27,6 +27,8 @@ MIN_LOCAL_READ_BYTES = 256 << 10
 DRIVE_RATE = 7e9
 # The assumed network rate (200 Gbit/s) if no link reports its speed, as in most virtual machines and pods.
 UNKNOWN_LINK_RATE = 25e9
+# The memory tier's default share of the available memory. The rest remains for the page cache.
+MEMORY_TIER_SHARE = 0.75
 
 # Use several workers even on a slow link: each worker has its own connections, and several connections
 # utilise a link better than a single connection.

@@ -11,14 +11,12 @@ from akv.cli.sizing.curve import UNLIMITED, Totals, compute_curve
 from akv.cli.sizing.footprint import Footprint
 from akv.cli.sizing.layout import Layout
 from controlplane.base.nvme import DEFAULT_DRIVES_PER_CARD, DEFAULT_DWPD
-from controlplane.base.throughput import DRIVE_RATE
+from controlplane.base.throughput import DRIVE_RATE, MEMORY_TIER_SHARE
 
 # Overhead per stored value: the envelope, plus the bytes that a software card accounts for each key.
 VALUE_OVERHEAD_BYTES = 64 + 128
 # A capacity is sufficient if it gets this share of an unlimited cache's hits.
 SUFFICIENT_SHARE = 0.99
-# The share of the host's available memory that the gateway's memory tier takes by default.
-MEMORY_TIER_SHARE = 0.75
 # Conservative figures for a full software card under agent traffic, from docs/design/eviction.md.
 _WRITE_AMPLIFICATION = 1.1
 _LIVE_SHARE = 0.85
