@@ -27,7 +27,6 @@ _RENDERERS = {
 # The tables that the manual shows of these benchmarks. The raw data has all of them.
 _TABLES = {
     "encryption": ["dataplane CPU s/GB"],
-    "peers-memory": ["GB/s"],
     "scheduler-cpu": ["scheduler's thread, CPU ms"],
     "serving": ["two replicas"],
     "sharing": ["% hits", "bytes written per new byte", "% of reads from peers"],

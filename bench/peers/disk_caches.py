@@ -5,7 +5,6 @@ from __future__ import annotations
 import ctypes
 import json
 import os
-import sys
 import tempfile
 import time
 from abc import ABC, abstractmethod
@@ -21,10 +20,9 @@ from akv.cli.local.process import wait_until
 from bench.akv_server import NO_MEMORY_TIER, AkvServer
 from bench.failures.damage import Extent, flip_values
 from bench.peers.install import Installation
-from bench.peers.systems import AKV, HOST, Launcher, System, wait_for_port
+from bench.peers.systems import AKV, Launcher, System
 from bench.peers.worker import stamp_of
 from bench.results import require
-from controlplane.base.programs import free_port
 
 # The shortest period that Mooncake accepts for its writes, and LMCache for the checkpoints of its index.
 BACKGROUND_SECONDS = 1
@@ -69,7 +67,7 @@ class DiskCache(ABC):
 
     def start(self) -> None:
         logs = Path(tempfile.mkdtemp(dir=self._directory))
-        launcher = Launcher(self._stack, logs, self._peers, self._shape.prompt_bytes, capacity=0)
+        launcher = Launcher(self._stack, logs, self._peers, self._shape.prompt_bytes)
         self.system = self._launch(launcher)
         self.system.call("prepare", self._shape.size, self._shape.batch)
 
@@ -137,8 +135,7 @@ class Akv(DiskCache):
         capacity = 2 * self._shape.prompts * self._shape.prompt_bytes
         server = AkvServer(self._directory / "state", "--capacity", capacity, NO_MEMORY_TIER, self._drive)
         server.log_file = launcher.directory / "server.log"
-        self._stack.enter_context(server).wait_ready()
-        return launcher.start_worker(AKV, [sys.executable], AKV, [server.paths.gateway_socket], [server])
+        return launcher.start_akv(server)
 
 
 class LmCacheFiles(DiskCache):
@@ -146,8 +143,7 @@ class LmCacheFiles(DiskCache):
         return self._start_backend(launcher, "fs_native", base_path=str(self._drive), use_odirect=True)
 
     def _start_backend(self, launcher: Launcher, backend: str, **settings: object) -> System:
-        python = ["LMCACHE_TRACK_USAGE=false", "OMP_NUM_THREADS=1", self._peers.python]
-        return launcher.start_worker(backend, python, "lmcache_disk", [backend, json.dumps(settings)], [])
+        return launcher.start_lmcache("lmcache_disk", [backend, json.dumps(settings)], {})
 
 
 class LmCacheRawBlock(LmCacheFiles):
@@ -168,8 +164,6 @@ class LmCacheRawBlock(LmCacheFiles):
 
 
 class MooncakeSsd(DiskCache):
-    """A master, and a storage node inside the client's process, so that a store is one memory copy."""
-
     _buckets = 0
 
     def __init__(self, directory: Path, peers: Installation, shape: Shape, *, checksums: bool) -> None:
@@ -177,17 +171,9 @@ class MooncakeSsd(DiskCache):
         self._checksums = checksums
 
     def _launch(self, launcher: Launcher) -> System:
-        port = free_port(HOST)
-        libraries = f"LD_LIBRARY_PATH={self._peers.cuda_runtime}"
-        flags = [f"-rpc_address={HOST}", f"-rpc_port={port}", f"-metrics_port={free_port(HOST)}"]
         # A lease of 10 s, the default, would delay `uncache` after every store.
-        flags += ["-enable_offload=true", "-default_kv_lease_ttl=3000"]
-        program = self._peers.mooncake_program("master")
-        master = launcher.spawn("mooncake-master", libraries, program, *flags)
-        wait_for_port(master, port)
+        flags = ["-enable_offload=true", "-default_kv_lease_ttl=3000"]
         settings = {
-            "MC_TCP_BIND_ADDRESS": HOST,
-            "MC_STORE_MEMCPY": 1,
             "MOONCAKE_STORE_CHECKSUM": int(self._checksums),
             "MOONCAKE_OFFLOAD_USE_URING": "true",
             "MOONCAKE_OFFLOAD_HEARTBEAT_INTERVAL_SECONDS": BACKGROUND_SECONDS,
@@ -195,11 +181,8 @@ class MooncakeSsd(DiskCache):
             "MOONCAKE_OFFLOAD_BUCKET_KEYS_LIMIT": self._shape.batch,
             "MOONCAKE_OFFLOAD_BUCKET_SIZE_LIMIT_BYTES": self._shape.prompt_bytes,
         }
-        python = [libraries, *(f"{name}={value}" for name, value in settings.items()), self._peers.python]
         # One prompt fills half of the node's memory, so later prompts reuse its pages without faults.
-        node = [2 * self._shape.prompt_bytes, f"{HOST}:{free_port(HOST)}", "P2PHANDSHAKE"]
-        arguments = [*node, f"{HOST}:{port}", self._drive]
-        return launcher.start_worker("mooncake", python, "mooncake", arguments, [master])
+        return launcher.start_mooncake(2 * self._shape.prompt_bytes, settings, flags, self._drive)
 
     def wait_until_written(self) -> float:
         """Time the bucket's write, but not the idle wait for the heartbeat that starts it."""

@@ -21,15 +21,6 @@ _WHEELS = {
         *("cachetools", "cryptography", "numba", "numpy", "sortedcontainers"),
     ),
 }
-REDIS_PACKAGES = (
-    "redis-server",
-    "redis-tools",
-    "libjemalloc2",
-    "liblua5.1-0",
-    "liblzf1",
-    "lua-bitop",
-    "lua-cjson",
-)
 
 
 @dataclass(frozen=True)
@@ -74,8 +65,6 @@ def install(directory: Path, peers: Sequence[str]) -> Installation:
         run_command(*pip_install, "--no-deps", LMCACHE)
     if wheels:
         run_command(*pip_install, *wheels)
-    if "lmcache-resp" in peers:
-        _unpack(installation, "redis-server", REDIS_PACKAGES)
     if "vllm-fs" in peers:
         _unpack(installation, "bindfs", ("bindfs", "libfuse2"))
     return installation

@@ -4,22 +4,21 @@ from __future__ import annotations
 
 import socket
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from multiprocessing import connection
 from pathlib import Path
 from typing import Any
 
-from akv.cli.local import LocalCluster
 from akv.cli.local.process import Process, wait_until
+from bench.akv_server import AkvServer
 from bench.peers.install import Installation
 from bench.results import REPO_ROOT, BenchmarkError, require
 from controlplane.base.programs import find_program, free_port
 
 HOST = "127.0.0.1"
 AKV = "akv"
-TITLES = {AKV: AKV, "mooncake": "Mooncake Store", "lmcache-resp": "LMCache + Redis"}
 _CASE_TIMEOUT = 300.0
 
 
@@ -45,55 +44,47 @@ class System:
 
 @dataclass
 class Launcher:
-    """Starts systems that live as long as `stack`, with equal client memory and cache capacity in bytes."""
+    """Starts systems that live as long as `stack`, and whose clients each have `memory` bytes."""
 
     stack: ExitStack
     directory: Path
     peers: Installation
     memory: int
-    capacity: int
 
-    def start(self, name: str) -> System:
-        return {AKV: self._akv, "mooncake": self._mooncake, "lmcache-resp": self._redis}[name](name)
+    def start_akv(self, server: AkvServer) -> System:
+        self.stack.enter_context(server).wait_ready()
+        return self.start_worker(AKV, [sys.executable], AKV, [server.paths.gateway_socket], [server])
 
-    def _akv(self, name: str) -> System:
-        cluster = self.stack.enter_context(LocalCluster(capacity=self.capacity))
-        servers = [cluster.gateway.dataplane, *cluster.cards]
-        return self.start_worker(name, [sys.executable], name, [cluster.gateway.socket], servers)
-
-    def _redis(self, name: str) -> System:
-        peers = self.peers
-        port = free_port(HOST)
-        flags = ["--bind", HOST, "--port", port, "--save", "", "--maxmemory", self.capacity]
-        server = self.spawn(
-            name, f"LD_LIBRARY_PATH={peers.debian_libraries}", peers.debian / "usr/bin/redis-server", *flags
-        )
-        wait_for_port(server, port)
-        return self.start_worker(name, [peers.python], name.replace("-", "_"), [HOST, port], [server])
-
-    def _mooncake(self, name: str) -> System:
-        peers = self.peers
-        rpc, http, metrics, storage_port, client_port = (free_port(HOST) for _ in range(5))
-        libraries = f"LD_LIBRARY_PATH={peers.cuda_runtime}"
-        flags = [f"-rpc_address={HOST}", f"-rpc_port={rpc}", f"-metrics_port={metrics}"]
-        flags += [
-            "-enable_http_metadata_server=true",
-            f"-http_metadata_server_host={HOST}",
-            f"-http_metadata_server_port={http}",
+    def start_lmcache(
+        self, adapter: str, arguments: Sequence[object], environment: Mapping[str, object]
+    ) -> System:
+        python = [
+            "LMCACHE_TRACK_USAGE=false",
+            "OMP_NUM_THREADS=1",
+            *_assignments(environment),
+            self.peers.python,
         ]
-        master = self.spawn("mooncake-master", libraries, peers.mooncake_program("master"), *flags)
-        wait_for_port(master, rpc)
-        wait_for_port(master, http)
-        python, addresses = (
-            [libraries, f"MC_TCP_BIND_ADDRESS={HOST}", peers.python],
-            [f"http://{HOST}:{http}/metadata", f"{HOST}:{rpc}"],
-        )
-        arguments = [self.capacity, f"{HOST}:{storage_port}", *addresses]
-        storage = self.spawn("mooncake-storage", *python, "-m", "bench.peers.clients.mooncake", *arguments)
-        wait_until(lambda: "storage node ready" in storage.read_log(), storage.name, processes=[storage])
-        # The client contributes no memory to Mooncake's pool, so every value travels to the storage node.
-        arguments = [0, f"{HOST}:{client_port}", *addresses]
-        return self.start_worker(name, python, name, arguments, [master, storage])
+        return self.start_worker(adapter, python, adapter, arguments, [])
+
+    def start_mooncake(
+        self,
+        segment_bytes: int,
+        environment: Mapping[str, object],
+        master_flags: Sequence[str] = (),
+        drive: Path | None = None,
+    ) -> System:
+        """Start a master, and a storage node inside the client's process, so that a store is one copy."""
+        port = free_port(HOST)
+        libraries = f"LD_LIBRARY_PATH={self.peers.cuda_runtime}"
+        flags = [f"-rpc_address={HOST}", f"-rpc_port={port}", f"-metrics_port={free_port(HOST)}"]
+        program = self.peers.mooncake_program("master")
+        master = self.spawn("mooncake-master", libraries, program, *flags, *master_flags)
+        wait_for_port(master, port)
+        settings = {"MC_TCP_BIND_ADDRESS": HOST, "MC_STORE_MEMCPY": 1, **environment}
+        python = [libraries, *_assignments(settings), self.peers.python]
+        node = [segment_bytes, f"{HOST}:{free_port(HOST)}", "P2PHANDSHAKE"]
+        arguments = [*node, f"{HOST}:{port}", drive or ""]
+        return self.start_worker("mooncake", python, "mooncake", arguments, [master])
 
     def start_worker(
         self,
@@ -114,6 +105,10 @@ class Launcher:
         """Start a command, which may begin with NAME=VALUE environment settings."""
         command = (find_program("env"), f"PYTHONPATH={REPO_ROOT}", *command)
         return self.stack.enter_context(Process(name, command, self.directory / f"{name}.log"))
+
+
+def _assignments(environment: Mapping[str, object]) -> list[str]:
+    return [f"{name}={value}" for name, value in environment.items()]
 
 
 def is_listening(port: int) -> bool:

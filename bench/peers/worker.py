@@ -12,7 +12,6 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from multiprocessing.connection import Listener
-from typing import Any
 
 from bench.measure import cpu_seconds
 from bench.peers.clients.base import CacheClient
@@ -66,33 +65,36 @@ def _audit_value(client: CacheClient, key: str) -> str:
     return INTACT if bytes(block) == expected else WRONG
 
 
-def run_case(client: CacheClient, size: int, batch: int, calls: int, pids: Sequence[int]) -> dict[str, Any]:
-    """PUT `calls` batches of new blocks, GET each once, and delete them.
+def measure(
+    client: CacheClient, operation: str, batches: list[list[str]], pids: Sequence[int]
+) -> tuple[float, float, int]:
+    """PUT, GET or BORROW the batches, with one call for each.
 
     Returns:
-        The number of `wrong_blocks`, and for `PUT` and `GET` the seconds spent in calls and the CPU
-        seconds of the processes `pids`.
+        The seconds spent in calls, the CPU seconds of the processes `pids`, and the number of wrong blocks.
     """
-    client.prepare(size, batch)
-    batches = [new_keys(batch) for _ in range(calls)]
-    result: dict[str, Any] = {"wrong_blocks": 0}
-    for name in ("PUT", "GET"):
-        seconds, cpu_before = 0.0, sum(map(cpu_seconds, pids))
-        for keys in batches:
-            call_seconds, wrong_blocks = transfer(client, name, keys)
-            seconds += call_seconds
-            result["wrong_blocks"] += wrong_blocks
-        result[name] = (seconds, sum(map(cpu_seconds, pids)) - cpu_before)
-    client.delete([key for keys in batches for key in keys])
-    return result
+    cpu_before = sum(map(cpu_seconds, pids))
+    if operation == "BORROW":
+        calls = [(_borrow(client, keys), 0) for keys in batches]
+    else:
+        calls = [transfer(client, operation, keys) for keys in batches]
+    cpu = sum(map(cpu_seconds, pids)) - cpu_before
+    return sum(seconds for seconds, _ in calls), cpu, sum(wrong_blocks for _, wrong_blocks in calls)
+
+
+def _borrow(client: CacheClient, keys: list[str]) -> float:
+    started = time.perf_counter()
+    client.borrow(keys)
+    return time.perf_counter() - started
 
 
 _FUNCTIONS: dict[str, Callable[..., object]] = {
     "prepare": lambda client, size, batch: client.prepare(size, batch),
+    "delete": lambda client, keys: client.delete(keys),
     "uncache": lambda client, keys: client.uncache(keys),
     "transfer": transfer,
     "audit": audit,
-    "run_case": run_case,
+    "measure": measure,
 }
 
 

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import ctypes
 import mmap
 import random
 from abc import ABC, abstractmethod
 from contextlib import suppress
+
+
+def address_of(view: memoryview) -> int:
+    return ctypes.addressof(ctypes.c_char.from_buffer(view))
 
 
 class CacheClient(ABC):
@@ -38,6 +43,10 @@ class CacheClient(ABC):
 
     @abstractmethod
     def get(self, keys: list[str]) -> None: ...
+
+    def borrow(self, keys: list[str]) -> None:
+        """Get pointers to the cache's own copies of values, and release them. Only LMCache offers this."""
+        raise NotImplementedError
 
     def delete(self, keys: list[str]) -> None:  # noqa: B027 - only `peers-memory` deletes values
         """Free the memory of values for the next case. Not timed."""

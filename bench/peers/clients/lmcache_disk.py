@@ -36,14 +36,14 @@ class Client(CacheClient):
 
     def put(self, keys: list[str]) -> None:
         adapter = self._adapter
-        task = adapter.submit_store_task(_object_keys(keys), self._objects)
+        task = adapter.submit_store_task(to_object_keys(keys), self._objects)
         result = _wait(adapter.get_store_event_fd(), lambda: adapter.pop_completed_store_tasks().get(task))
         if not result.is_successful():
             raise OSError("LMCache's store failed")
 
     def get(self, keys: list[str]) -> None:
         adapter = self._adapter
-        object_keys = _object_keys(keys)
+        object_keys = to_object_keys(keys)
         lookup = adapter.submit_lookup_and_lock_task(object_keys, {})
         found = _wait(
             adapter.get_lookup_and_lock_event_fd(), lambda: adapter.query_lookup_and_lock_result(lookup)
@@ -56,7 +56,7 @@ class Client(CacheClient):
             raise LookupError(f"LMCache returned {found.popcount()} of {len(keys)} values")
 
 
-def _object_keys(keys: list[str]) -> list[ObjectKey]:
+def to_object_keys(keys: list[str]) -> list[ObjectKey]:
     return [ObjectKey(chunk_hash=bytes.fromhex(key), model_name="bench", kv_rank=0) for key in keys]
 
 

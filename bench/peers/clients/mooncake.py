@@ -1,15 +1,12 @@
-"""Mooncake Store with registered memory. Run as a module, this is the storage node."""
+"""Mooncake Store with registered memory."""
 
 from __future__ import annotations
 
-import ctypes
-import signal
-import sys
 import time
 
 from mooncake.store import MooncakeDistributedStore
 
-from bench.peers.clients.base import CacheClient
+from bench.peers.clients.base import CacheClient, address_of
 
 _LOCAL_BUFFER_BYTES = 64 << 20
 _LEASE_TIMEOUT = 30.0
@@ -26,12 +23,8 @@ def open_store(
     return store
 
 
-def address_of(view: memoryview) -> int:
-    return ctypes.addressof(ctypes.c_char.from_buffer(view))
-
-
 class Client(CacheClient):
-    """A client that is also a storage node, unless `segment_bytes` is 0."""
+    """A client that is also a storage node, with a segment of `segment_bytes`."""
 
     def __init__(self, memory_bytes: int, segment_bytes: str, *settings: str) -> None:
         super().__init__(memory_bytes)
@@ -65,9 +58,3 @@ class Client(CacheClient):
                 raise TimeoutError(f"{len(remaining)} values stayed in Mooncake's memory")
             time.sleep(_RETRY_SECONDS)
             remaining -= set(self._store.batch_replica_clear(list(remaining), self._store.get_hostname()))
-
-
-if __name__ == "__main__":
-    storage = open_store(int(sys.argv[1]), *sys.argv[2:])
-    print("storage node ready", flush=True)
-    signal.pause()

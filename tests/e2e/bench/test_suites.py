@@ -9,7 +9,7 @@ import pytest
 from bench.__main__ import SUITES, main
 from bench.links import unavailable_reason
 from bench.results import Result
-from bench.suites import peers_disk
+from bench.suites import peers_disk, peers_memory
 
 _NEED_DOWNLOADS = (
     "host-memory",
@@ -39,3 +39,11 @@ def test_akv_passes_the_faults_of_the_disk_comparison(tmp_path: Path) -> None:
     result = Result.model_validate_json((tmp_path / "peers-disk.json").read_bytes())
     assert [row["akv"] for row in result.samples[peers_disk.SURVIVED].values()] == [[100], [100]]
     assert [row["akv"] for row in result.samples[peers_disk.WRONG_VALUES].values()] == [[0], [0]]
+
+
+def test_akv_serves_the_memory_comparison_from_its_default_tier(tmp_path: Path) -> None:
+    options = ["--quick", "--systems=akv", "--batches=32", f"--peers-dir={tmp_path}/peers"]
+    main(["peers-memory", *options, f"--output={tmp_path}"])
+    result = Result.model_validate_json((tmp_path / "peers-memory.json").read_bytes())
+    assert list(result.samples[peers_memory.HIT_RATE]["1 MiB x32"]) == ["akv"]
+    assert list(result.samples[peers_memory.FILL_CPU]) == ["store 1 MiB x32", "read 1 MiB x32"]

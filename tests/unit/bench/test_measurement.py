@@ -13,7 +13,7 @@ from bench.__main__ import SUITES, main
 from bench.measure import LruCache, shuffled
 from bench.peers.clients.base import CacheClient
 from bench.peers.install import run_command
-from bench.peers.worker import INTACT, MISS, WRONG, audit, new_keys, run_case, transfer
+from bench.peers.worker import INTACT, MISS, WRONG, audit, measure, new_keys, transfer
 from bench.results import BenchmarkError, Result
 from bench.suites.eviction import optimal_hits
 
@@ -52,8 +52,11 @@ class DictCache(CacheClient):
 )
 def test_worker_counts_wrong_blocks(substitute: Substitute, calls: int, wrong: int) -> None:
     cache = DictCache(substitute)
-    assert run_case(cache, SIZE, BATCH, calls, [])["wrong_blocks"] == wrong
-    assert not cache.values
+    cache.prepare(SIZE, BATCH)
+    batches = [new_keys(BATCH) for _ in range(calls)]
+    measure(cache, "PUT", batches, [])
+    _, _, wrong_blocks = measure(cache, "GET", batches, [])
+    assert wrong_blocks == wrong
 
 
 def test_audit_tells_a_miss_from_a_wrong_byte_between_the_stamps() -> None:
