@@ -92,13 +92,16 @@ class StorePipeline:
             await completion(store.fence)
             self._advance()
             deadline = time.monotonic() + _MAX_FLUSH_SECONDS
-            may_flush = self._store.client.has_memory_tier and not store.job.is_copy
-            while may_flush and store.queued and self._store.available and time.monotonic() < deadline:
+            while store.queued and self._may_enter_memory(store) and time.monotonic() < deadline:
                 self._store.shed_stores()  # Their blocks go to the memory tier, which frees their buffers.
                 await next_poll()
             self.cancel(store)
 
         self._store.submit(flush())
+
+    def _may_enter_memory(self, store: Store) -> bool:
+        """Return True if the memory tier can use a store's queued batches, even if the card takes none."""
+        return self._store.client.has_memory_tier and self._store.available and not store.job.is_copy
 
     def _advance(self) -> None:
         while self._buffers.free and (store := self._next_store()):
@@ -152,7 +155,8 @@ class StorePipeline:
             metric = "store_dropped_blocks" if outcome is Outcome.SHED else "store_failed_blocks"
             self._store.stats.record(metric, len(batch.chunks))
             store.is_complete = False
-            self._drop(store, metric)
+            if not (is_copied and self._may_enter_memory(store)):
+                self._drop(store, metric)
         store.running -= 1
         self._buffers.release(buffer, then=self._advance)
 
