@@ -35,6 +35,7 @@ class Found:
         own_card: The id of the card that stores `own_hit`.
         in_memory: The parts of `prefix` that the gateway's memory tier has, in order and not adjacent.
         memory_limit: `hit`, or one chunk less if the memory tier lacks the hit's checkpoint.
+        memory_checkpoint: Like `hit` of a hybrid model, if no card is read.
     """
 
     prefix: int = 0
@@ -45,6 +46,12 @@ class Found:
     own_card: int = 0
     in_memory: tuple[range, ...] = ()
     memory_limit: int = 0
+    memory_checkpoint: int = 0
+
+    @property
+    def checkpoints(self) -> tuple[int, ...]:
+        """The positions at which a hybrid model can resume, depending on the sources that it reads."""
+        return self.memory_checkpoint, self.own_hit, self.hit
 
     def memory_prefix(self, start: int) -> int:
         """Return the first position from `start` on whose chunk the memory tier lacks."""
@@ -195,12 +202,14 @@ def _add_memory_chunks(
 
 
 async def _find_checkpoints(store: BlockStore, geometry: Geometry, prompt: Prompt, deadline: float) -> Found:
-    """Return `prompt.found` with the last checkpoints up to `prompt.limit`: on any card, and on an own card.
+    """Return `prompt.found` with the last checkpoints up to `prompt.limit`.
 
-    The positions are searched from the end, in batches of increasing size.
+    These are the last one anywhere, the last one on this server, and the last one in memory. The positions
+    are searched from the end, in batches of increasing size.
     """
     hashes, limit, found = prompt
     positions: Sequence[int] = range(limit, found.hit, -geometry.chunk_tokens)
+    memory_end = found.memory_prefix(0)
     batch_size = _FIRST_SCAN_CHECKPOINTS
     while positions and time.monotonic() < deadline:
         needed = {end: _chunks_of_checkpoint(geometry, end) for end in positions[:batch_size]}
@@ -219,9 +228,12 @@ async def _find_checkpoints(store: BlockStore, geometry: Geometry, prompt: Promp
             if end > found.hit and stored.issuperset(checkpoint):
                 memory_limit = end if in_memory.issuperset(checkpoint) else end - geometry.chunk_tokens
                 found = replace(found, hit=end, memory_limit=memory_limit)
-            if end <= own_limit and own.issuperset(checkpoint):
-                return replace(found, own_hit=end)
-        positions = [end for end in positions[batch_size:] if end > found.hit or end <= own_limit]
+            if found.own_hit < end <= own_limit and own.issuperset(checkpoint):
+                found = replace(found, own_hit=end)
+            if found.memory_checkpoint < end <= memory_end and in_memory.issuperset(checkpoint):
+                found = replace(found, memory_checkpoint=end)
+        searches = ((found.hit, limit), (found.own_hit, own_limit), (found.memory_checkpoint, memory_end))
+        positions = [end for end in positions[batch_size:] if any(at < end <= last for at, last in searches)]
         batch_size *= 4
     return found
 

@@ -112,7 +112,7 @@ class Loads:
         size = sum(self._geometry.block_count(each) * block_bytes[each.group] for each in spans)
         fallback = part.start
         if self._geometry.needs_checkpoints:
-            fallback = found.own_hit if span.start < found.own_hit <= part.start else span.start
+            fallback = max([span.start, *(end for end in found.checkpoints if end <= part.start)])
         return CardHit(card, max(size, 1), part, self._geometry.is_divisible, part.start - fallback)
 
     def is_being_loaded(self, record: Record, span: range) -> bool:
@@ -173,7 +173,7 @@ class Loads:
 
     def _can_resume(self, found: Found, position: int) -> bool:
         if self._geometry.needs_checkpoints:
-            return position in (found.hit, found.own_hit)
+            return position in found.checkpoints
         return self._geometry.resumes_anywhere or position % self._geometry.chunk_tokens == 0
 
     def _spans(self, part: range, span: range) -> list[Span]:
