@@ -85,6 +85,7 @@ class Scenario:
         match_unit: Lets a recurrent model's hits end inside a block, at multiples of this many tokens.
         synchronous: Turn off asynchronous scheduling, so that freed blocks are reused a step earlier.
         outages: Include faults that outlast the connector's timeouts, and so take seconds.
+        no_memory: Turn off the gateways' memory tier.
     """
 
     layout: str
@@ -97,6 +98,7 @@ class Scenario:
     match_unit: int | None = None
     synchronous: bool = False
     outages: bool = False
+    no_memory: bool = False
     seed: int = 0
 
     @classmethod
@@ -114,11 +116,12 @@ class Scenario:
             match_unit=rng.choice([None, 16]) if layout == "recurrent" else None,
             synchronous=rng.random() < 0.25,
             outages=rng.random() < 0.2,
+            no_memory=rng.random() < 0.25,
             seed=seed,
         )
 
     def __str__(self) -> str:
-        optional = ("tier", "late_flush", "match_unit", "synchronous", "outages")
+        optional = ("tier", "late_flush", "match_unit", "synchronous", "outages", "no_memory")
         features = [name for name in optional if getattr(self, name)]
         sizes = [f"tp{self.ranks}", f"pp{self.stages}", f"chunk{self.chunk_tokens or ''}"]
         if self.context_ranks > 1:
@@ -200,6 +203,7 @@ class History:
         self._faults = self._random.sample(_CARD_FAULTS, len(_CARD_FAULTS))
         self._concurrency = 16
         self._weights = 0
+        self._memory_hits = testbed.counter("memory_hits")
 
     def run(self, requests: int) -> None:
         """Run at least this many more requests, and go on until every kind of event has happened."""
@@ -254,9 +258,12 @@ class History:
 
     def _missing(self) -> list[str]:
         stats = self.engine.stats()
+        if not self.counts["memory hits"]:  # An outage resets the gateway's counter.
+            self.counts["memory hits"] = self._testbed.counter("memory_hits") - self._memory_hits
         happened = {
             "preemption": stats.preemptions,
             "load from a card": stats.metrics["akv_load_bytes"],
+            "load from memory": self.counts["memory hits"] or self._scenario.no_memory,
             "failed load": stats.metrics["akv_load_failed_blocks"],
             "failed store": stats.metrics["akv_store_failed_blocks"],
             "outage": self.counts["outages"] or not self._scenario.outages,

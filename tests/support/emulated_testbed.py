@@ -10,7 +10,7 @@ from uuid import uuid4
 
 from akv_client.connector_options import VLLM_STAGING_BYTES
 
-from akv.cli.local import LocalCluster
+from akv.cli.local import LocalCluster, LocalGateway
 from bench.vllm.emulated.client import Emulator
 from bench.vllm.emulated.config import EngineConfig, Gpu
 from bench.vllm.emulated.layouts import Layout
@@ -129,3 +129,7 @@ class EmulatedTestbed(EngineTestbed):
 
     def close(self) -> None:
         self._cleanup.close()
+
+    def _count_sessions(self, gateway: LocalGateway) -> int:
+        # Before the test's first engine, any session belongs to a killed engine of the previous test.
+        return super()._count_sessions(gateway) if self._logs else 0

@@ -5,13 +5,13 @@ from __future__ import annotations
 import random
 import re
 from collections import Counter
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
 
-from akv.cli.local import LocalCard, LocalCluster, LocalGateway
+from akv.cli.local import LocalCard, LocalCluster, LocalGateway, WaitTimeoutError
 from akv.v1.cache_pb2 import EngineAnnouncement
 from bench.vllm.server import Completion
 from controlplane.base.misses import LOOKUP_MISSES, MISS_REASONS
@@ -24,7 +24,11 @@ GATEWAY_SETTINGS = {"lookup_timeout_ms": 3000, "io_timeout_ms": 30_000, **MEMORY
 TIMEOUTS = {"lookup_timeout": 4, "io_timeout": 6}
 # For a test that slows down a card, and needs the load although a tiny model would recompute the hit sooner.
 ALWAYS_LOAD = {"always_load": True}
+WITH_AND_WITHOUT_MEMORY = pytest.mark.parametrize(
+    "memory_tier", ["memory", pytest.param("no_memory", marks=pytest.mark.no_memory_tier)], indirect=True
+)
 _MAX_TRACEBACK_LINES = 80
+_RECONNECT_SECONDS = 30
 
 
 def assert_same_output(actual: Completion, expected: Completion, tolerance: float = 1e-3) -> None:
@@ -55,20 +59,26 @@ class EngineTestbed:
     def counter(self, name: str) -> int:
         return self.cluster.gateway.status().counters[name]
 
-    def use_memory_tier(self, is_on: bool) -> None:
+    def use_memory_tier(self, is_on: bool, size: Mapping[str, int] = MEMORY_TIER) -> None:
         """Turn the memory tier on or off. Restart the gateways that differ, and wait for their clients."""
         for gateway in self.cluster.gateways:
             if (gateway.settings.get("memory_tier_size") != 0) != is_on:
-                gateway.settings |= MEMORY_TIER if is_on else NO_MEMORY_TIER
+                gateway.settings |= size if is_on else NO_MEMORY_TIER
                 self.restart(gateway)
 
     def restart(self, gateway: LocalGateway) -> None:
         """Restart a gateway, which empties its memory tier, and wait for its cards and its clients."""
-        sessions = gateway.status().counters["sessions"]
+        sessions = self._count_sessions(gateway)
         gateway.dataplane.stop()
         gateway.start()
         self.cluster.wait_active()
-        self.cluster.wait_until(lambda: gateway.status().counters["sessions"] >= sessions, "the clients")
+        with suppress(WaitTimeoutError):  # The count may include an engine that was about to exit.
+            self.cluster.wait_until(
+                lambda: self._count_sessions(gateway) >= sessions, "the clients", _RECONNECT_SECONDS
+            )
+
+    def _count_sessions(self, gateway: LocalGateway) -> int:
+        return gateway.status().counters["sessions"]
 
     def wait_for_memory_tier(self, gateway: LocalGateway | None = None) -> None:
         """Wait until a tier that has had a client has all its pages. Until then, it may skip values."""

@@ -6,7 +6,7 @@ from bench.vllm.emulated.layouts import DEEPSEEK_V4, DENSE, RECURRENT, WINDOW, L
 from tests.support.emulated_replica import LORA_FLAGS
 from tests.support.emulated_testbed import EmulatedTestbed
 
-pytestmark = [pytest.mark.gate, pytest.mark.usefixtures("always_load")]
+pytestmark = [pytest.mark.gate, pytest.mark.no_memory_tier, pytest.mark.usefixtures("always_load")]
 
 
 @pytest.mark.parametrize(

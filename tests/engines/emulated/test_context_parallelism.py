@@ -40,6 +40,7 @@ def test_engines_that_divide_the_tokens_differently_share_nothing(testbed: Emula
         assert engine.complete(prompt).cached_tokens == STORED
 
 
+@pytest.mark.no_memory_tier
 def test_restores_that_fit_on_the_device_run_together(testbed: EmulatedTestbed) -> None:
     # Each restore takes 16 blocks of 256 tokens, and 3 recurrent states.
     layout = replace(RECURRENT.with_config(num_key_value_heads=1), block_size=128)

@@ -52,6 +52,7 @@ def test_ranks_read_as_much_as_one_rank(
 
 
 @pytest.mark.parametrize("layout", ["mla", "deepseek_v4"])
+@pytest.mark.no_memory_tier
 def test_one_rank_fails_a_read(testbed: EmulatedTestbed, layout: str) -> None:
     engine = testbed.engine(LAYOUTS[layout], ranks=4, flags={"max_num_batched_tokens": 256})
     for read in range(8):

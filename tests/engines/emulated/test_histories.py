@@ -17,6 +17,8 @@ from tests.support.emulated_testbed import EmulatedTestbed
 
 SOAK_REQUESTS = int(os.environ.get("AKV_HISTORY_REQUESTS", "0"))
 REQUESTS = 500 if SOAK_REQUESTS else 80
+# The memory tier holds only some of the chats, so that hits come from memory, from cards, and from both.
+SMALL_TIER = {"memory_tier_size": 4 << 20}
 GATE_SCENARIOS = (
     Scenario("dense", outages=True),
     Scenario("window", chunk_tokens=1, tier=True),
@@ -48,6 +50,10 @@ DIVIDED_LOAD_SCENARIOS = (
     Scenario("mla_with_draft", ranks=2, chunk_tokens=64),
     Scenario("mla_with_states", ranks=2, chunk_tokens=1),
 )
+NO_MEMORY_SCENARIOS = (
+    Scenario("dense", outages=True, no_memory=True),
+    Scenario("recurrent", ranks=2, chunk_tokens=1, no_memory=True),
+)
 RANDOM_SEEDS = range(100, 116)
 
 
@@ -64,8 +70,13 @@ def scenarios() -> Iterator[object]:
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[LocalCluster]:
-    with LocalCluster(cards=3, gateways=2) as cluster:
+    with LocalCluster(cards=3, gateways=2, settings=SMALL_TIER) as cluster:
         yield cluster
+
+
+@pytest.fixture(autouse=True)
+def memory_tier(testbed: EmulatedTestbed, scenario: Scenario) -> None:
+    testbed.use_memory_tier(not scenario.no_memory, SMALL_TIER)
 
 
 @pytest.mark.parametrize(
@@ -74,6 +85,7 @@ def cluster() -> Iterator[LocalCluster]:
         *scenarios(),
         *CONTEXT_PARALLEL_SCENARIOS,
         *DIVIDED_LOAD_SCENARIOS,
+        *NO_MEMORY_SCENARIOS,
         *(Scenario.from_seed(seed) for seed in RANDOM_SEEDS),
     ],
     ids=str,

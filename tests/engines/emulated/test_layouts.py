@@ -4,11 +4,13 @@ import pytest
 
 from bench.vllm.emulated.layouts import DEEPSEEK_V4, DEEPSEEK_V32, LAYOUTS, Layout
 from tests.support.emulated_testbed import FULL_STAGING, EmulatedTestbed
+from tests.support.engine_testbed import WITH_AND_WITHOUT_MEMORY
 
 STORED = 1024  # Whole blocks in every layout.
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
+@WITH_AND_WITHOUT_MEMORY
 def test_prompt_is_restored_with_the_default_options(testbed: EmulatedTestbed, layout: str) -> None:
     engine = testbed.engine(LAYOUTS[layout], ranks=2, options=FULL_STAGING)
     prompt = testbed.tokens(STORED + 5)

@@ -12,13 +12,13 @@ from bench.links import UNLIMITED, ShapedCluster
 from bench.vllm.emulated.config import Gpu
 from bench.vllm.emulated.layouts import LAYOUTS
 from tests.support.emulated_testbed import EmulatedTestbed
-from tests.support.engine_testbed import GATEWAY_SETTINGS
+from tests.support.engine_testbed import GATEWAY_SETTINGS, NO_MEMORY_TIER
 from tests.support.links import REQUIRES_LINKS
 
 if TYPE_CHECKING:
     from bench.vllm.emulated.engine import Engine
 
-pytestmark = REQUIRES_LINKS
+pytestmark = [*REQUIRES_LINKS, pytest.mark.no_memory_tier]
 
 NAMES = ["dense", "mla", "window", "recurrent"]
 LOCAL = 1024
@@ -27,7 +27,8 @@ TOTAL = 3840
 
 @pytest.fixture
 def cluster() -> Iterator[ShapedCluster]:
-    with ShapedCluster(cards=2, gateways=0, capacity=1 << 30, settings=GATEWAY_SETTINGS) as cluster:
+    settings = GATEWAY_SETTINGS | NO_MEMORY_TIER
+    with ShapedCluster(cards=2, gateways=0, capacity=1 << 30, settings=settings) as cluster:
         for card in cluster.cards:
             cluster.add_gateway(own_cards=[card.serial])
         cluster.wait_active()

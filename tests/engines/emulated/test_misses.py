@@ -13,6 +13,7 @@ BLOCK = DENSE.block_size
 
 
 @pytest.mark.usefixtures("small_chunks")
+@pytest.mark.no_memory_tier
 def test_each_computed_block_has_a_reason(testbed: EmulatedTestbed) -> None:
     engine = testbed.engine(DENSE)
     prompt = testbed.tokens(30 * BLOCK + 1)
@@ -38,6 +39,7 @@ def test_a_prefix_without_its_window_is_unusable(testbed: EmulatedTestbed) -> No
 
 
 @pytest.mark.usefixtures("small_chunks")
+@pytest.mark.no_memory_tier
 def test_restored_tokens_equal_those_that_vllm_reports(testbed: EmulatedTestbed) -> None:
     # With one block in each buffer, vLLM can use the part of a load that precedes a failure.
     engine = testbed.engine(DENSE, ranks=2, options={"staging_bytes": 1})

@@ -14,6 +14,7 @@ from bench.vllm.emulated.config import Gpu
 from bench.vllm.emulated.layouts import DENSE, LAYOUTS, MLA
 from bench.vllm.server import offloading_config
 from tests.support.emulated_testbed import EmulatedTestbed
+from tests.support.engine_testbed import NO_MEMORY_TIER, WITH_AND_WITHOUT_MEMORY
 from tests.support.links import REQUIRES_LINKS
 
 if TYPE_CHECKING:
@@ -30,7 +31,7 @@ MEGABYTE = 1e6
 @pytest.fixture
 def cluster() -> Iterator[ShapedCluster]:
     """One per test, because hung commands, probes and queued stores outlast the test that caused them."""
-    with ShapedCluster(cards=2, capacity=1 << 30) as cluster:
+    with ShapedCluster(cards=2, capacity=1 << 30, settings=NO_MEMORY_TIER) as cluster:
         yield cluster
 
 
@@ -52,6 +53,7 @@ def stored_on(testbed: EmulatedTestbed, engine: Engine, card: LocalCard, blocks:
 
 
 @pytest.mark.gate
+@pytest.mark.no_memory_tier
 def test_restores_queue_by_card_and_outlast_the_timeout(
     testbed: EmulatedTestbed, cluster: ShapedCluster
 ) -> None:
@@ -73,6 +75,7 @@ def test_restores_queue_by_card_and_outlast_the_timeout(
 
 
 @pytest.mark.gate
+@pytest.mark.no_memory_tier
 def test_hit_in_the_cpu_tier_does_not_wait_for_its_busy_card(
     testbed: EmulatedTestbed, cluster: ShapedCluster
 ) -> None:
@@ -96,6 +99,7 @@ def test_hit_in_the_cpu_tier_does_not_wait_for_its_busy_card(
 
 
 @pytest.mark.gate
+@pytest.mark.no_memory_tier
 def test_slow_restore_is_declined_and_the_next_reads_nothing(
     testbed: EmulatedTestbed, cluster: ShapedCluster
 ) -> None:
@@ -125,6 +129,7 @@ def test_slow_restore_is_declined_and_the_next_reads_nothing(
 
 
 @pytest.mark.gate
+@pytest.mark.no_memory_tier
 def test_aborted_request_stops_its_load(testbed: EmulatedTestbed, cluster: ShapedCluster) -> None:
     engine = testbed.engine(WIDE, gpu=Gpu(checks=False))
     prompt = stored_on(testbed, engine, cluster.cards[0], LONG)
@@ -138,6 +143,7 @@ def test_aborted_request_stops_its_load(testbed: EmulatedTestbed, cluster: Shape
 
 
 @pytest.mark.gate
+@pytest.mark.no_memory_tier
 def test_hits_that_wait_for_their_card_leave_the_device_to_other_requests(
     testbed: EmulatedTestbed, cluster: ShapedCluster
 ) -> None:
@@ -155,6 +161,7 @@ def test_hits_that_wait_for_their_card_leave_the_device_to_other_requests(
 
 
 @pytest.mark.gate
+@pytest.mark.no_memory_tier
 def test_hung_card_fails_its_whole_queue_and_no_other(
     testbed: EmulatedTestbed, cluster: ShapedCluster
 ) -> None:
@@ -170,6 +177,7 @@ def test_hung_card_fails_its_whole_queue_and_no_other(
 
 
 @pytest.mark.parametrize("layout", [pytest.param("dense", marks=pytest.mark.gate), "window", "recurrent"])
+@pytest.mark.no_memory_tier
 def test_stores_that_are_cut_short_are_restorable(
     testbed: EmulatedTestbed, cluster: ShapedCluster, layout: str
 ) -> None:
@@ -194,6 +202,7 @@ def test_stores_that_are_cut_short_are_restorable(
 
 
 @pytest.mark.gate
+@WITH_AND_WITHOUT_MEMORY
 def test_restore_takes_the_device_from_waiting_stores(
     testbed: EmulatedTestbed, cluster: ShapedCluster
 ) -> None:
@@ -212,6 +221,7 @@ def test_restore_takes_the_device_from_waiting_stores(
 
 
 @pytest.mark.gate
+@pytest.mark.no_memory_tier
 def test_restore_is_not_searched_again_in_every_step(
     testbed: EmulatedTestbed, cluster: ShapedCluster
 ) -> None:
@@ -223,6 +233,7 @@ def test_restore_is_not_searched_again_in_every_step(
     assert engine.stats().metrics["akv_lookup_blocks"] - searched == 10
 
 
+@pytest.mark.no_memory_tier
 def test_ranks_that_divide_a_load_measure_the_whole_card(
     testbed: EmulatedTestbed, cluster: ShapedCluster
 ) -> None:

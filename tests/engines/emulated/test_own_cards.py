@@ -12,7 +12,7 @@ from akv.cli.local import LocalCluster
 from bench.vllm.emulated.client import Emulator
 from bench.vllm.emulated.layouts import DENSE, LAYOUTS
 from tests.support.emulated_testbed import FULL_STAGING, EmulatedTestbed
-from tests.support.engine_testbed import ALWAYS_LOAD, GATEWAY_SETTINGS
+from tests.support.engine_testbed import ALWAYS_LOAD, GATEWAY_SETTINGS, NO_MEMORY_TIER
 from tests.support.own_cards import Server, run_servers
 
 TURN = 512
@@ -55,6 +55,7 @@ def test_rotating_conversation_reaches_each_server_once(
 
 
 @ALL_LAYOUTS
+@pytest.mark.no_memory_tier
 def test_recomputed_hit_is_stored_locally(
     testbed: EmulatedTestbed, servers: list[Server], layout: str
 ) -> None:
@@ -71,6 +72,7 @@ def test_recomputed_hit_is_stored_locally(
 
 @ALL_LAYOUTS
 @pytest.mark.parametrize("ranks", [1, 2])
+@pytest.mark.no_memory_tier
 def test_engine_makes_the_copy_after_the_restore(
     testbed: EmulatedTestbed, servers: list[Server], layout: str, ranks: int
 ) -> None:
@@ -95,6 +97,7 @@ def test_engine_makes_the_copy_after_the_restore(
     "layout", ["dense", "mla", pytest.param("window", marks=pytest.mark.gate), "recurrent"]
 )
 @pytest.mark.parametrize("role", ["kv_both", "kv_consumer"])
+@pytest.mark.no_memory_tier
 def test_prompt_that_is_only_read_crosses_the_network_once(
     testbed: EmulatedTestbed, servers: list[Server], layout: str, role: str
 ) -> None:
@@ -138,7 +141,7 @@ def test_engines_that_span_nodes_restore_each_turn(
 def test_full_card_keeps_a_long_turn_of_a_moved_conversation(emulator: Emulator, tmp_path: Path) -> None:
     layout = DENSE.with_config(num_hidden_layers=2, num_key_value_heads=8, head_dim=128)  # 2 MiB per chunk
     with (
-        run_servers(2, capacity=256 << 20, settings=GATEWAY_SETTINGS) as servers,
+        run_servers(2, capacity=256 << 20, settings=GATEWAY_SETTINGS | NO_MEMORY_TIER) as servers,
         closing(EmulatedTestbed(servers[0].cluster, emulator, tmp_path)) as testbed,
     ):
         testbed.options |= {**FULL_STAGING, **ALWAYS_LOAD}
@@ -160,7 +163,7 @@ def test_hit_of_several_gigabytes_crosses_the_network_once(emulator: Emulator, t
     layout = DENSE.with_config(num_hidden_layers=10, num_key_value_heads=8, head_dim=128)  # 10 MiB per chunk
     tokens = 51_200
     with (
-        run_servers(2, capacity=3 << 30, settings=GATEWAY_SETTINGS) as servers,
+        run_servers(2, capacity=3 << 30, settings=GATEWAY_SETTINGS | NO_MEMORY_TIER) as servers,
         closing(EmulatedTestbed(servers[0].cluster, emulator, tmp_path)) as testbed,
     ):
         testbed.options |= {**FULL_STAGING, **ALWAYS_LOAD}

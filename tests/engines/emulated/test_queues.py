@@ -174,6 +174,7 @@ def test_misses_keep_their_order_and_share_their_refreshes(testbed: EmulatedTest
 
 @pytest.mark.gate
 @pytest.mark.parametrize("miss_every", [0, 3])
+@pytest.mark.no_memory_tier
 def test_loads_behind_a_full_batch_preempt_nothing(testbed: EmulatedTestbed, miss_every: int) -> None:
     # The device holds four whole requests, or six prompts.
     flags = {"max_num_seqs": 4, "max_model_len": 1024}
@@ -228,6 +229,7 @@ def test_hits_with_a_place_in_the_batch_reserve_nothing_for_their_replies(testbe
 
 
 @pytest.mark.parametrize("layout", [pytest.param("dense", marks=pytest.mark.gate), "window"])
+@pytest.mark.no_memory_tier
 def test_work_per_step_is_linear_in_the_queue(testbed: EmulatedTestbed, layout: str) -> None:
     gpu = Gpu(checks=False, poll_seconds=0.02)
     prompts = [testbed.tokens(CHUNK + 1) for _ in range(1000)]
@@ -247,6 +249,7 @@ def test_work_per_step_is_linear_in_the_queue(testbed: EmulatedTestbed, layout: 
     assert lines < len(prompts) ** 2 / 2
 
 
+@pytest.mark.no_memory_tier
 def test_metric_names_what_requests_wait_for(testbed: EmulatedTestbed) -> None:
     engine = testbed.engine(DENSE, options=ALWAYS_LOAD)
     prompt = testbed.tokens(4 * CHUNK + 1)

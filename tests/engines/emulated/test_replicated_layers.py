@@ -83,6 +83,7 @@ def test_pipeline_stage_without_mla_takes_part_in_a_divided_load(
 
 
 @BOTH
+@pytest.mark.no_memory_tier
 def test_any_read_may_fail(testbed: EmulatedTestbed, layout: Layout) -> None:
     engine = testbed.engine(layout, ranks=2)
     for read in range(0, 14, 2):

@@ -80,6 +80,7 @@ def test_load_continues_a_local_hit(
 
 @pytest.mark.gate
 @pytest.mark.usefixtures("small_chunks", "always_load")
+@pytest.mark.no_memory_tier
 def test_burst_of_restores_takes_turns_on_the_device(testbed: EmulatedTestbed) -> None:
     engine = testbed.engine(DENSE, blocks=41, flags={"max_model_len": 1024})
     prompts = [testbed.tokens(325) for _ in range(24)]

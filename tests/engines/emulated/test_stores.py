@@ -8,6 +8,7 @@ from bench.vllm.emulated.config import Gpu
 from bench.vllm.emulated.layouts import LAYOUTS
 from bench.vllm.emulated.results import WrongKvError
 from tests.support.emulated_testbed import EmulatedTestbed
+from tests.support.engine_testbed import WITH_AND_WITHOUT_MEMORY
 
 # Device blocks for about three requests.
 small_devices = pytest.mark.parametrize(
@@ -68,6 +69,7 @@ def test_busy_engine_on_a_full_device_loses_no_store(
 
 @small_devices
 @pytest.mark.parametrize("fault", ["store hang", "store delay ms=1500"])
+@WITH_AND_WITHOUT_MEMORY
 def test_engine_takes_its_blocks_back_from_a_slow_card(
     testbed: EmulatedTestbed, layout: str, blocks: int, fault: str
 ) -> None:
