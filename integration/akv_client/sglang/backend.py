@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import threading
 import time
 from collections.abc import Callable, Hashable, Iterator, Sequence
@@ -44,7 +45,8 @@ from akv_client.sglang.verification import VerificationReporter
 from akv_client.sglang.weights import weight_tagger
 from akv_client.transfer.block_store import BlockStore
 from akv_client.transfer.card_queue import Direction, Outcome
-from akv_client.transfer.gateway import Block, Reply, block_size
+from akv_client.transfer.gateway import Block, Gateway, Reply, block_size
+from akv_client.transfer.memory_tier import keep_in_memory
 from akv_client.transfer.parts import Part
 from akv_client.values import MEMORY_CARD, LoadMiss
 
@@ -63,6 +65,9 @@ _SGLANG_OPTIONS = {
 # blocks a cache flush for 60 s. The limit does not apply to a `PlannedLoad`, which a flush cancels.
 _MAX_CALL_SECONDS = 20.0
 _NEEDS_V1 = 'akv needs "interface_v1": 1 in --hicache-storage-backend-extra-config'
+
+# Moves the values of the pages at some positions of a prompt. Returns the pages moved, and the outcome.
+_Move = Callable[[PoolTransfer, list[bytes], list[int], list[Block]], tuple[int, Outcome]]
 
 
 def _is_first_on_node() -> bool:
@@ -94,6 +99,7 @@ class _ThreadState(threading.local):
         will_store: SGLang will store the pages of `planned_pools` after the prefill.
         on_local_prefix: Called when a pool's part of a local prefix of `prefetch` has arrived.
         found_gap: The thread has stored pages of a prompt whose earlier pages are not all on the card.
+        bypasses_cards: The thread's stores go only to the memory tier.
     """
 
     card = 0
@@ -104,6 +110,7 @@ class _ThreadState(threading.local):
     will_store = False
     on_local_prefix: Callable[[], None] | None = None
     found_gap = False
+    bypasses_cards = False
 
 
 class AkvStorage(hicache.HiCacheStorage):
@@ -152,6 +159,7 @@ class AkvStorage(hicache.HiCacheStorage):
         self._fingerprint = fingerprint(self._model)
         self._announcing = threading.Lock()
         self._store = BlockStore(self._options, int(self._options.staging_bytes))
+        self._gateway = Gateway(self._store.client, self._store.stats, self._options.io_timeout)
         weight_tagger.options.put(self._options)
         self._metrics = MetricsExporter(self._store)
         self.prefetcher = Prefetcher(self._store, self._count_miss)
@@ -339,7 +347,7 @@ class AkvStorage(hicache.HiCacheStorage):
 
         Returns:
             By pool, True for each page that is on the card. Within a transfer, all pages after a failure are
-            False.
+            False. The gateway's memory tier also gets those pages.
         """
         if self.is_decode_server:
             if not self._warned_about_decode:
@@ -367,6 +375,19 @@ class AkvStorage(hicache.HiCacheStorage):
     def is_decode_server(self) -> bool:
         """True while this is a disaggregated decode server, which cannot recompute a hit."""
         return bool(runtime_context.get_disagg().disaggregation_mode == "decode")
+
+    @property
+    def has_memory_tier(self) -> bool:
+        return self._store.client.has_memory_tier
+
+    @contextmanager
+    def bypassing_cards(self) -> Iterator[None]:
+        """Give this thread's stores only to the memory tier. They count as dropped."""
+        self._thread.bypasses_cards = True
+        try:
+            yield
+        finally:
+            self._thread.bypasses_cards = False
 
     @contextmanager
     def looking_up(self, handle: Hashable) -> Iterator[None]:
@@ -477,7 +498,7 @@ class AkvStorage(hicache.HiCacheStorage):
     def _transfer_all(
         self, direction: Direction, transfers: list[PoolTransfer], prefix: Sequence[str]
     ) -> dict[str, list[bool]]:
-        deadline = time.monotonic() + _MAX_CALL_SECONDS
+        deadline = -math.inf if self._thread.bypasses_cards else time.monotonic() + _MAX_CALL_SECONDS
         results: dict[str, list[bool]] = {}
         for transfer in transfers:
             flags = results.setdefault(transfer.name, [])
@@ -490,6 +511,8 @@ class AkvStorage(hicache.HiCacheStorage):
                 self._store.stats.record(f"{direction}_failed_blocks", missed)
             elif direction == "store":
                 self._store.stats.record("store_dropped_blocks", missed)
+            if direction == "store" and missed and self.has_memory_tier:
+                self._keep_in_memory(transfer, prefix, done)
         self._metrics.export()
         return results
 
@@ -497,25 +520,22 @@ class AkvStorage(hicache.HiCacheStorage):
         self, direction: Direction, transfer: PoolTransfer, prefix: Sequence[str], deadline: float
     ) -> tuple[int, Outcome]:
         """Move one pool's pages in batches. Return the number of leading pages moved, and the outcome."""
-        pages = self._pools[transfer.name]
-        guard = self._guards.get(transfer.name)
-        # Remove duplicates, because with the hit policy BLOCK_GROUPS some keys are also in the prefix.
-        positions = {key: index for index, key in enumerate(dict.fromkeys([*prefix, *transfer.keys]))}
-        hashes = self._hashes(list(positions))
+        hashes, positions = self._locate_keys(transfer, prefix)
         if not hashes:
             return 0, Outcome.SHED
         prefetch = self._planned_prefetch(transfer) if direction == "load" else None
         done = 0
-        slots = transfer.host_indices.reshape(len(transfer.keys), pages.page_size)
-        batch_pages = guard.batch_pages if guard else hicache.STORAGE_BATCH_SIZE
+        slots = transfer.host_indices.reshape(len(positions), self._pools[transfer.name].page_size)
+        batch_pages = self._batch_pages(transfer.name)
+        move = self._load_batch if direction == "load" else self._store_batch
         counts = list(prefetch.count_pages(transfer.keys).values()) if prefetch else [len(transfer.keys)]
         prefix_ends = list(accumulate(counts[:-1]))
         for batch in (batch for on_card in slots.split(counts) for batch in on_card.split(batch_pages)):
             may_start = self.prefetcher.wait_for_turn(prefetch) if prefetch else time.monotonic() < deadline
             if not may_start:
                 return done, Outcome.SHED
-            wanted = [positions[key] for key in transfer.keys[done : done + len(batch)]]
-            succeeded, outcome = self._move_batch(direction, transfer, hashes, wanted, batch)
+            wanted = positions[done : done + len(batch)]
+            succeeded, outcome = self._move_batch(direction, move, transfer, hashes, wanted, batch)
             done += succeeded
             if succeeded < len(batch):
                 return done, outcome
@@ -523,9 +543,32 @@ class AkvStorage(hicache.HiCacheStorage):
                 self._thread.on_local_prefix()
         return done, Outcome.COMPLETE
 
+    def _keep_in_memory(self, transfer: PoolTransfer, prefix: Sequence[str], start: int) -> None:
+        """Give the memory tier the pages of a store from index `start` on, which the card did not take."""
+        deadline = time.monotonic() + self._options.io_timeout
+        hashes, positions = self._locate_keys(transfer, prefix)
+        slots = transfer.host_indices.reshape(len(positions), self._pools[transfer.name].page_size)
+        batch_pages = self._batch_pages(transfer.name)
+        for first in range(start, len(positions), batch_pages):
+            if not hashes or time.monotonic() > deadline:
+                return
+            batch = slice(first, first + batch_pages)
+            self._move_batch("store", self._keep_batch, transfer, hashes, positions[batch], slots[batch])
+
+    def _locate_keys(self, transfer: PoolTransfer, prefix: Sequence[str]) -> tuple[list[bytes], list[int]]:
+        """Return the `_hashes` of a prompt up to a transfer's end, and the positions of its keys in them."""
+        # Remove duplicates, because with the hit policy BLOCK_GROUPS some keys are also in the prefix.
+        positions = {key: index for index, key in enumerate(dict.fromkeys([*prefix, *transfer.keys]))}
+        return self._hashes(list(positions)), [positions[key] for key in transfer.keys]
+
+    def _batch_pages(self, pool: str) -> int:
+        guard = self._guards.get(pool)
+        return guard.batch_pages if guard else int(hicache.STORAGE_BATCH_SIZE)
+
     def _move_batch(
         self,
         direction: Direction,
+        move: _Move,
         transfer: PoolTransfer,
         hashes: list[bytes],
         wanted: list[int],
@@ -535,13 +578,12 @@ class AkvStorage(hicache.HiCacheStorage):
         pages = self._pools[transfer.name]
         guard = self._guards.get(transfer.name)
         values = pages.values(slots.flatten())
-        move = self._load_batch if direction == "load" else self._store_batch
         # These pages need no guard, because the client copies them and the gateway never accesses them.
         if not guard or not pages.contiguous:
             return move(transfer, hashes, wanted, values)
         if not guard.acquire(direction, len(wanted)):
             copy = self._load_copies if direction == "load" else self._store_copies
-            return copy(transfer, hashes, wanted, values)
+            return copy(move, transfer, hashes, wanted, values)
         succeeded = 0
         try:
             succeeded, outcome = move(transfer, hashes, wanted, values)
@@ -576,21 +618,34 @@ class AkvStorage(hicache.HiCacheStorage):
         self, transfer: PoolTransfer, hashes: list[bytes], wanted: list[int], values: list[Block]
     ) -> tuple[int, Outcome]:
         parts = {name: Part() for pool in self._pools.values() for name in pool.parts}
-        own = self._pools[transfer.name].parts
-        for index, name in enumerate(own):
-            blocks = dict(zip(wanted, values[index :: len(own)], strict=True))
-            parts[name] = Part(blocks, trailing=transfer.hit_policy == PoolHitPolicy.TRAILING_PAGES)
+        parts.update(self._parts(transfer, wanted, values))
         result = self._store.run(self._store.store_parts(hashes, parts, allow_gaps=True))
         if result.behind_gap and transfer.hit_policy == PoolHitPolicy.ALL_PAGES:
             self._thread.found_gap = True
         return sum(position < result.end for position in wanted), result.outcome
 
-    def _load_copies(
+    def _keep_batch(
         self, transfer: PoolTransfer, hashes: list[bytes], wanted: list[int], values: list[Block]
+    ) -> tuple[int, Outcome]:
+        if self._store.available and any(map(block_size, values)):
+            for name, part in self._parts(transfer, wanted, values).items():
+                self._store.run(keep_in_memory(self._gateway, hashes, name, part, wanted, write_later=True))
+        return 0, Outcome.SHED
+
+    def _parts(self, transfer: PoolTransfer, wanted: list[int], values: list[Block]) -> dict[bytes, Part]:
+        names = self._pools[transfer.name].parts
+        trailing = transfer.hit_policy == PoolHitPolicy.TRAILING_PAGES
+        return {
+            name: Part(dict(zip(wanted, values[index :: len(names)], strict=True)), trailing=trailing)
+            for index, name in enumerate(names)
+        }
+
+    def _load_copies(
+        self, move: _Move, transfer: PoolTransfer, hashes: list[bytes], wanted: list[int], values: list[Block]
     ) -> tuple[int, Outcome]:
         """Load a batch through a temporary copy, so that the gateway cannot write to the pages later."""
         copies = [memoryview(bytearray(block_size(value))) for value in values]
-        arrived, outcome = self._load_batch(transfer, hashes, wanted, [*copies])
+        arrived, outcome = move(transfer, hashes, wanted, [*copies])
         count = arrived * len(self._pools[transfer.name].parts)
         for value, copy in zip(values[:count], copies, strict=False):
             assert isinstance(value, memoryview)  # `_move_batch` passes only contiguous pages.
@@ -598,14 +653,14 @@ class AkvStorage(hicache.HiCacheStorage):
         return arrived, outcome
 
     def _store_copies(
-        self, transfer: PoolTransfer, hashes: list[bytes], wanted: list[int], values: list[Block]
+        self, move: _Move, transfer: PoolTransfer, hashes: list[bytes], wanted: list[int], values: list[Block]
     ) -> tuple[int, Outcome]:
         """Store a batch through a temporary copy, so that the gateway cannot read the pages later."""
         copies: list[Block] = []
         for value in values:
             assert isinstance(value, memoryview)  # `_move_batch` passes only contiguous pages.
             copies.append(memoryview(bytes(value)))
-        return self._store_batch(transfer, hashes, wanted, copies)
+        return move(transfer, hashes, wanted, copies)
 
     def _legacy_call(self, *args: object, **kwargs: object) -> NoReturn:
         raise NotImplementedError(_NEEDS_V1)

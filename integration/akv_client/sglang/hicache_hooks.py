@@ -11,9 +11,10 @@ from __future__ import annotations
 import logging
 import threading
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
+from copy import copy
 from functools import cache
 from queue import Empty
 from typing import Any
@@ -26,7 +27,7 @@ from sglang.srt.managers.io_struct import (
     ClearHiCacheReqOutput,
 )
 from sglang.srt.mem_cache.base_prefix_cache import CacheRequestOutcome
-from sglang.srt.mem_cache.hicache_storage import PoolName
+from sglang.srt.mem_cache.hicache_storage import STORAGE_BATCH_SIZE, PoolName
 from torch import distributed
 
 from akv_client.compat.builds import require_interfaces
@@ -46,6 +47,7 @@ from akv_client.sglang.weights import weight_tagger
 # The maximum interval between calls of `Prefetcher.review`, and between the ranks' exchanges of their load
 # progress in `_AckQueue`.
 _POLL_SECONDS = 0.05
+_MAX_LOCAL_PREFIXES = 2  # In the memory tier, and on the server's own card.
 _POLICY_REFUSAL = f"akv does not support --hicache-write-policy {REFUSED_WRITE_POLICY}; {WRITE_POLICY_FIX}"
 _CLEAR_REFUSAL = (
     "akv: refused to clear the storage backend, because other engines share its namespace; "
@@ -283,8 +285,8 @@ class _AckQueue:
     SGLang's own collectives run in order on the same thread.
 
     SGLang acknowledges whole batches of 128 pages, and discards unacknowledged pages at its prefetch timeout.
-    So that a slow peer does not cost the local prefix, each load has one additional ack. All ranks must send
-    the same number of acks, so a rank that has not used that ack repeats the last batch's ack instead.
+    So that a slow card does not cost the local prefixes, each load has additional acks for them. All ranks
+    must send the same number of acks, so a rank with fewer local prefixes repeats an ack.
     """
 
     def __init__(self, prefetcher: Prefetcher, groups: Sequence[Any]) -> None:
@@ -294,18 +296,18 @@ class _AckQueue:
         self._changed = threading.Condition()
         self._order: AckOrder[Prefetch, Any] = AckOrder()
         self._acked_tokens: dict[Prefetch, int] = {}
-        self._has_additional_ack: set[Prefetch] = set()
+        self._additional_acks: dict[Prefetch, int] = {}
 
     def open(self, prefetch: Prefetch) -> None:
         with self._changed:
             self._order.open(prefetch)
             self._acked_tokens[prefetch] = 0
-            self._has_additional_ack.add(prefetch)
+            self._additional_acks[prefetch] = _MAX_LOCAL_PREFIXES
 
-    def put_additional(self, operation: Any, tokens: int) -> None:
-        """Acknowledge the first `tokens` tokens of a load, unless the load has used its additional ack."""
-        if operation.akv_prefetch in self._has_additional_ack:
-            self._has_additional_ack.remove(operation.akv_prefetch)
+    def put_additional(self, operation: Any, tokens: int, keep: int = 0) -> None:
+        """Acknowledge the first `tokens` tokens of a load, with all but `keep` of its additional acks."""
+        while self._additional_acks[operation.akv_prefetch] > keep:
+            self._additional_acks[operation.akv_prefetch] -= 1
             self.put(PrefetchAck(rid=operation.request_id, operation=operation, completed_tokens=tokens))
 
     def put(self, ack: Any) -> None:
@@ -318,6 +320,7 @@ class _AckQueue:
             self._acked_tokens[prefetch] = ack.completed_tokens
         if ack.completed_req:
             del self._acked_tokens[prefetch]
+            del self._additional_acks[prefetch]
         with self._changed:
             self._order.add(prefetch, ack, prefetch.stop, is_last=bool(ack.completed_req))
             self._changed.notify()
@@ -410,7 +413,8 @@ def _start_load(backend: Any, controller: Any, operation: Any) -> Future[None]:
     def ack_local_prefix() -> None:
         # Other pools load after the whole batch, and a page is usable only if all of its pools have arrived.
         if not transfers:
-            controller.prefetch_sync_queue.put_additional(operation, load.usable_tokens)
+            later_prefixes = sum(transfer.remaining > 0 for transfer in load.nearer)
+            controller.prefetch_sync_queue.put_additional(operation, load.usable_tokens, keep=later_prefixes)
 
     def run() -> None:
         try:
@@ -442,9 +446,26 @@ def _will_store_hit(controller: Any, operation: Any) -> bool:
     return bool(has_new_pages and stores_at_once and controller.host_memory_mode == "cache")
 
 
+def _later_batches(operation: Any, page_size: int) -> Iterator[Any]:
+    """Yield a store for each batch of KV pages that SGLang skipped because an earlier batch had failed."""
+    failed_start = operation.completed_tokens // page_size
+    for start in range(failed_start + STORAGE_BATCH_SIZE, len(operation.hash_value), STORAGE_BATCH_SIZE):
+        end = start + STORAGE_BATCH_SIZE
+        batch = copy(operation)
+        batch.hash_value = operation.hash_value[start:end]
+        batch.host_indices = operation.host_indices[start * page_size : end * page_size]
+        batch.prefix_keys = [*(operation.prefix_keys or ()), *operation.hash_value[:start]]
+        batch.pool_transfers = None
+        yield batch
+
+
 def _store_node(store: Callable[..., None], controller: Any, operation: Any) -> None:
     store(controller, operation)
     backend = _backend(controller)
+    if backend and backend.has_memory_tier:
+        with backend.bypassing_cards():
+            for batch in _later_batches(operation, controller.page_size):
+                store(controller, batch)
     # In `buffer_only` mode, the host pool does not keep the earlier pages, so they cannot be stored again.
     if backend and backend.take_gap() and controller.host_memory_mode == "cache":
         one_page_short = (len(operation.hash_value) - 1) * controller.page_size
