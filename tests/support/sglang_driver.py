@@ -5,6 +5,7 @@ import inspect
 import logging
 import re
 import sys
+from collections.abc import Iterator
 from itertools import takewhile
 from pathlib import Path
 from socketserver import ThreadingMixIn
@@ -177,14 +178,28 @@ class Driver:
 
     def restore(self, keys: list[str]) -> int:
         """Load one hit page by page, as a prefetch of SGLang does. Return the pages that arrived."""
+        return self._load_hit(keys, (self.load([key], [0])[0] for key in keys))
+
+    def prefetch(self, keys: list[str], pages: list[int]) -> dict[str, Any]:
+        """Look up a hit and load it in one call. Return the pages per source, and the pages that arrived."""
+        hit = keys[: self.look_up(keys)]
+        parts = self._backend.last_hit(0).count_pages(hit)
+
+        def load() -> Iterator[bool]:
+            yield from self.load(hit, pages[: len(hit)])
+
+        return {"parts": list(parts.values()), "arrived": self._load_hit(hit, load())}
+
+    def _load_hit(self, keys: list[str], arrivals: Iterator[bool]) -> int:
+        """Start a prefetch of the thread's last hit, and consume `arrivals`, which does the loading."""
         prefetch = self._backend.last_hit(len(keys) * PAGE)
         load = self._backend.plan_load(prefetch, keys, 0, ["kv"], is_divisible=True)
-        self._backend.prefetcher.add("request", prefetch)
+        self._backend.prefetcher.add(keys[0], prefetch)
         self._backend.prefetcher.start(prefetch, load, len(load.span), lambda: False)
         self._backend.prefetcher.review()
         with self._backend.loading(prefetch, ["kv"]):
-            arrived = sum(takewhile(bool, (self.load([key], [0])[0] for key in keys)))
-        self._backend.prefetcher.settle("request", arrived * PAGE, SHORT_LOAD)
+            arrived = sum(takewhile(bool, arrivals))
+        self._backend.prefetcher.settle(keys[0], arrived * PAGE, SHORT_LOAD)
         return int(arrived)
 
     def _slots(self, name: str, pages: list[int]) -> Any:

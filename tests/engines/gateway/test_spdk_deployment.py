@@ -64,6 +64,7 @@ def gateway(hosts: list[ClusterHost], short_path: Path) -> Iterator[LocalGateway
         cluster_cert=str(files.certificate),
         cluster_key=str(files.key),
         status_file=None,
+        memory_tier_size="off",  # The restarted engine must read through SPDK.
     )
     gateway = LocalGateway(
         "gateway",

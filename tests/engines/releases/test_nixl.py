@@ -52,6 +52,7 @@ def disaggregate(
     return int((reply["usage"]["prompt_tokens_details"] or {}).get("cached_tokens", 0))
 
 
+@pytest.mark.no_memory_tier
 def test_prefill_caches_and_decoder_stores_nothing(testbed: VllmTestbed) -> None:
     with engine(testbed, "prefill") as prefill, engine(testbed, "decode") as decode:
         prefill.wait_ready()

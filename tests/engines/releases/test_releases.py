@@ -72,6 +72,7 @@ def check_restored_or_recomputed(testbed: VllmTestbed, server: VllmServer) -> No
     assert server.metric("akv_deferred_seconds_total") > 0
 
 
+@pytest.mark.no_memory_tier
 @pytest.mark.parametrize(("model", "ranks"), [("llama", 2), ("gemma3", 1), ("qwen3_next", 1)])
 def test_prompt_is_restored_or_recomputed(testbed: VllmTestbed, release: int, model: str, ranks: int) -> None:
     if ranks == 1 and release < HYBRID_SINCE:
@@ -80,6 +81,7 @@ def test_prompt_is_restored_or_recomputed(testbed: VllmTestbed, release: int, mo
         check_restored_or_recomputed(testbed, server)
 
 
+@pytest.mark.no_memory_tier
 def test_ranks_of_mla_store_one_copy_which_another_size_restores(testbed: VllmTestbed, release: int) -> None:
     prompt = testbed.tokens(PROMPT_BLOCKS * BLOCK + 5)
     with serve(testbed, release, "mla", tensor_parallel_size=2) as server:
@@ -89,6 +91,7 @@ def test_ranks_of_mla_store_one_copy_which_another_size_restores(testbed: VllmTe
         assert cached_tokens(server, prompt) == PROMPT_BLOCKS * BLOCK
 
 
+@pytest.mark.no_memory_tier
 def test_restored_request_passes_an_older_request_that_needs_its_blocks(
     testbed: VllmTestbed, release: int
 ) -> None:

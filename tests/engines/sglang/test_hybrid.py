@@ -9,6 +9,7 @@ import pytest
 from tests.support.engine_prompts import TOKENS, StoredPrompt, wait_until_caching
 from tests.support.engine_testbed import EngineTestbed, assert_same_output
 from tests.support.fork_server import ForkServer
+from tests.support.hit_sources import count_hits
 from tests.support.sglang_server import CACHE_FLAGS, PAGES, SglangServer
 
 FLAGS = {
@@ -53,6 +54,15 @@ def test_next_turn_resumes_within_the_reply(testbed: EngineTestbed, server: Sgla
     assert_same_output(restored, server.complete(chat, cache_salt="recompute"))
 
 
+def test_prompt_is_restored_from_memory(testbed: EngineTestbed, server: SglangServer) -> None:
+    testbed.wait_for_memory_tier()
+    prompt = StoredPrompt(testbed, server)
+    before = count_hits(testbed.cluster.gateway)
+    assert prompt.repeat() == TOKENS
+    assert (count_hits(testbed.cluster.gateway) - before).keys() == {"memory"}
+
+
+@pytest.mark.no_memory_tier
 def test_prompt_is_recomputed_if_its_window_or_state_fails(
     testbed: EngineTestbed, server: SglangServer, model: str
 ) -> None:
@@ -65,6 +75,7 @@ def test_prompt_is_recomputed_if_its_window_or_state_fails(
     wait_until_caching(testbed, server)
 
 
+@pytest.mark.no_memory_tier
 def test_chat_whose_pages_the_cards_lost_becomes_restorable(
     testbed: EngineTestbed, server: SglangServer, model: str
 ) -> None:

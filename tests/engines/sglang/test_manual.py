@@ -122,10 +122,12 @@ def test_adapter_counts_by_content(
     testbed.cluster.wait_until(prompt.is_restored, "a hit of the base model")
 
 
+@pytest.mark.no_memory_tier
 def test_corrupted_page_is_recomputed(testbed: EngineTestbed, engine: SglangServer) -> None:
     engine_manual.check_corrupted_block(testbed, engine, engine.metric)
 
 
+@pytest.mark.no_memory_tier
 def test_requests_outlive_the_cards(testbed: EngineTestbed, engine: SglangServer) -> None:
     engine_manual.check_dead_cards(testbed, engine)
 

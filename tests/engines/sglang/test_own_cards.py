@@ -1,4 +1,4 @@
-"""Real SGLang keeps a local copy of a conversation that another server has stored."""
+"""Real SGLang keeps a local copy of a conversation that another server has stored, without a memory tier."""
 
 from pathlib import Path
 
@@ -6,7 +6,7 @@ import pytest
 
 from bench.vllm.server import Completion
 from tests.support.engine_prompts import TOKENS, StoredPrompt, wait_until_caching
-from tests.support.engine_testbed import GATEWAY_SETTINGS, EngineTestbed, assert_same_output
+from tests.support.engine_testbed import GATEWAY_SETTINGS, NO_MEMORY_TIER, EngineTestbed, assert_same_output
 from tests.support.fork_server import ForkServer
 from tests.support.own_cards import run_servers
 from tests.support.sglang_server import CACHE_FLAGS, SglangServer
@@ -16,7 +16,7 @@ from tests.support.sglang_server import CACHE_FLAGS, SglangServer
 def test_conversation_crosses_the_network_once(
     fork_server: ForkServer, models: Path, tmp_path: Path, model: str
 ) -> None:
-    with run_servers(2, settings=GATEWAY_SETTINGS) as (own, peer):
+    with run_servers(2, settings=GATEWAY_SETTINGS | NO_MEMORY_TIER) as (own, peer):
         testbed = EngineTestbed(own.cluster, tmp_path)
         with SglangServer(testbed, fork_server, models / model, *CACHE_FLAGS) as engine:
             wait_until_caching(testbed, engine.wait_ready())

@@ -2,7 +2,7 @@
 
 import json
 import shutil
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -14,11 +14,10 @@ from akv_client._protocol import wire
 from akv.cli.local.process import wait_until
 from bench.vllm.ports import HOST, server_port
 from tests.support.engine_log import LogMark
-from tests.support.engine_process import EngineProcess
 from tests.support.engine_testbed import EngineTestbed
 from tests.support.fork_server import ForkServer
 from tests.support.gateway_proxy import GatewayProxy
-from tests.support.sglang_server import BACKEND
+from tests.support.sglang_backend import Backend
 
 ALL_PAGES = {"hit_policy": "all_pages"}
 STATE = {"hit_policy": "trailing_pages", "keys": [""]}
@@ -29,26 +28,6 @@ BLOCKS = {"hit_policy": "block_groups", "block_pages": 2, "group_pages": 1}
 def forward_hook(factory: str, **config: object) -> str:
     hook = {"target_modules": ["model.layers.0"], "hook_factory": factory, "config": config}
     return f"--forward-hooks={json.dumps([hook])}"
-
-
-class Backend(EngineProcess):
-    def __init__(self, testbed: EngineTestbed, fork_server: ForkServer, model: Path) -> None:
-        super().__init__(testbed, "pools", "tests.support.sglang_driver", fork_server=fork_server)
-        self._flags = [f"--model-path={model}", "--dtype=float16"]
-
-    def open(
-        self,
-        flags: Sequence[str] = (),
-        layout: str = "page_first",
-        rank: object = None,
-        pools: Mapping[str, object] | None = None,
-        **options: object,
-    ) -> None:
-        """Start over with a KV pool, and with the other `pools`, given as names and their settings."""
-        self.rpc.open([*self._flags, *flags], layout, rank or {}, BACKEND | options)
-        for name, settings in (pools or {}).items():
-            if name != "kv":
-                self.rpc.add_pool(name, settings)
 
 
 @pytest.fixture(scope="module")
@@ -253,6 +232,7 @@ def test_pages_are_stored_behind_a_prefix_that_only_sglang_has(backend: Backend,
     assert backend.rpc.look_up(keys[1:]) == 2
 
 
+@pytest.mark.no_memory_tier
 def test_restore_from_a_trickling_card_is_given_up(testbed: EngineTestbed, backend: Backend) -> None:
     keys = [testbed.random.randbytes(32).hex() for _ in range(64)]
     backend.open(io_timeout=2)
@@ -276,6 +256,7 @@ def test_gateway_learns_the_misses_and_the_fingerprint(
     assert "layout=" in announced.parts
 
 
+@pytest.mark.no_memory_tier
 @pytest.mark.gate
 def test_half_a_page_is_a_miss(testbed: EngineTestbed, backend: Backend, keys: list[str]) -> None:
     backend.open()
@@ -292,7 +273,11 @@ def test_half_a_page_is_a_miss(testbed: EngineTestbed, backend: Backend, keys: l
 
 # A store starts with the marker that places the prompt.
 @pytest.mark.parametrize(
-    ("operation", "fault"), [("load", "retrieve delay"), ("store", "store delay after=1")]
+    ("operation", "fault"),
+    [
+        pytest.param("load", "retrieve delay", marks=pytest.mark.no_memory_tier),
+        ("store", "store delay after=1"),
+    ],
 )
 def test_pages_are_not_reused_while_the_gateway_may_access_them(
     testbed: EngineTestbed, backend: Backend, keys: list[str], operation: str, fault: str

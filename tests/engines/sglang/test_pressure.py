@@ -45,8 +45,8 @@ FAULTS = (
 
 @pytest.fixture
 def testbed(tmp_path: Path) -> Iterator[EngineTestbed]:
-    """The cards are small enough to evict."""
-    with LocalCluster(cards=3, capacity=8 << 20) as cluster:
+    """The cards and the memory tier are small enough to evict."""
+    with LocalCluster(cards=3, capacity=8 << 20, settings={"memory_tier_size": 16 << 20}) as cluster:
         yield EngineTestbed(cluster, tmp_path)
 
 
@@ -126,7 +126,14 @@ class Chats:
             self._server.call("POST", "/abort_request", {"rid": request_id})
 
 
-@pytest.mark.parametrize("ranks", [1, 2])
+@pytest.mark.parametrize(
+    "ranks",
+    [
+        pytest.param(1, marks=pytest.mark.no_memory_tier),
+        pytest.param(2, marks=pytest.mark.no_memory_tier),
+        pytest.param(2, id="2-memory"),
+    ],
+)
 def test_chats_under_pressure_and_faults(
     testbed: EngineTestbed, fork_server: ForkServer, models: Path, reference: SglangServer, ranks: int
 ) -> None:

@@ -19,13 +19,14 @@ from bench.links import UNLIMITED, ShapedCluster
 from tests.support.engine_log import LogMark
 from tests.support.engine_manual import sglang_flags
 from tests.support.engine_prompts import wait_until_caching
-from tests.support.engine_testbed import GATEWAY_SETTINGS, EngineTestbed, assert_same_output
+from tests.support.engine_testbed import GATEWAY_SETTINGS, NO_MEMORY_TIER, EngineTestbed, assert_same_output
 from tests.support.fork_server import ForkServer
 from tests.support.links import REQUIRES_LINKS
 from tests.support.sglang_server import SglangServer
 
-pytestmark = REQUIRES_LINKS
+pytestmark = [*REQUIRES_LINKS, pytest.mark.no_memory_tier]
 
+SETTINGS = GATEWAY_SETTINGS | NO_MEMORY_TIER
 PAGE = 64
 LONG = 16_384
 SHORT = 1024
@@ -101,7 +102,7 @@ class Prompt:
 
 @pytest.fixture(scope="module")
 def testbed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EngineTestbed]:
-    with ShapedCluster(cards=2, capacity=512 << 20, settings=GATEWAY_SETTINGS) as cluster:
+    with ShapedCluster(cards=2, capacity=512 << 20, settings=SETTINGS) as cluster:
         yield EngineTestbed(cluster, tmp_path_factory.mktemp("engine"))
 
 
@@ -306,7 +307,7 @@ def test_hybrid_hit_on_a_slow_card_is_given_up_as_a_whole(
 @pytest.fixture
 def beside_peer(tmp_path: Path) -> Iterator[EngineTestbed]:
     """A gateway whose first card is its own, and whose second card is a peer's."""
-    with ShapedCluster(cards=2, gateways=0, capacity=512 << 20, settings=GATEWAY_SETTINGS) as cluster:
+    with ShapedCluster(cards=2, gateways=0, capacity=512 << 20, settings=SETTINGS) as cluster:
         cluster.add_gateway(own_cards=[cluster.cards[0].serial])
         cluster.wait_active()
         yield EngineTestbed(cluster, tmp_path)
@@ -354,6 +355,27 @@ def test_local_prefix_survives_the_default_prefetch_timeout(
         peer.control("fault retrieve hang")
         assert prompt.repeat() == local
         peer.control("fault clear")
+
+
+@pytest.mark.parametrize("model", ["llama", "gemma3"])
+def test_hung_card_costs_only_the_rest_of_a_hit_that_begins_in_memory(
+    fork_server: ForkServer, models: Path, beside_peer: EngineTestbed, model: str
+) -> None:
+    with running(beside_peer, fork_server, models / model, "--tp-size=2", ranks=2) as rig:
+        own, peer = rig.cluster.cards
+        prompts = store_split(rig, 3 * SHORT, [2 * SHORT] * 3)
+        beside_peer.use_memory_tier(True)
+        beside_peer.wait_for_memory_tier()
+        for prompt in prompts:
+            assert rig.server.complete(prompt.tokens[: SHORT + 5], 1).cached_tokens <= SHORT
+            rig.server.drop_local_cache()
+        assert prompts[0].repeat() == 3 * SHORT
+
+        for prompt, card, tokens in ((prompts[1], peer, 2 * SHORT), (prompts[2], own, SHORT)):
+            rig.server.drop_local_cache()
+            card.control("fault retrieve hang")
+            assert prompt.repeat() == tokens
+            card.control("fault clear")
 
 
 def test_hits_are_loaded_and_declined_without_a_host_cache(

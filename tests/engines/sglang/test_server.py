@@ -70,6 +70,7 @@ def test_chat_stays_on_one_card(testbed: EngineTestbed, engine: SglangServer) ->
     assert "akv: set" not in engine.read_log()
 
 
+@pytest.mark.no_memory_tier
 def test_failed_retrieve_is_recomputed(
     testbed: EngineTestbed, engine: SglangServer, prompt: StoredPrompt
 ) -> None:
@@ -80,6 +81,7 @@ def test_failed_retrieve_is_recomputed(
     assert engine.metric("akv_load_failed_blocks_total") > failures
 
 
+@pytest.mark.no_memory_tier
 def test_failed_prefetches_leave_no_pages_pinned(
     testbed: EngineTestbed, engine: SglangServer, prompt: StoredPrompt
 ) -> None:
@@ -90,6 +92,7 @@ def test_failed_prefetches_leave_no_pages_pinned(
     assert prompt.repeat() == TOKENS
 
 
+@pytest.mark.no_memory_tier
 @pytest.mark.parametrize("victim", ["card", "gateway"])
 def test_killed_during_a_prefetch(testbed: EngineTestbed, prompt: StoredPrompt, victim: str) -> None:
     with testbed.card_fault("retrieve hang"), ThreadPoolExecutor() as pool:
@@ -99,6 +102,7 @@ def test_killed_during_a_prefetch(testbed: EngineTestbed, prompt: StoredPrompt, 
         assert cached.result() == 0
 
 
+@pytest.mark.no_memory_tier
 def test_gateway_frozen_during_a_prefetch(
     testbed: EngineTestbed, engine: SglangServer, prompt: StoredPrompt
 ) -> None:
@@ -119,6 +123,7 @@ def test_gateway_frozen_during_a_prefetch(
     assert prompt.repeat() == TOKENS
 
 
+@pytest.mark.no_memory_tier
 def test_memory_is_released_only_after_the_stores(testbed: EngineTestbed, engine: SglangServer) -> None:
     tokens = testbed.tokens(TOKENS + 5)
     body = {"tags": ["kv_cache"]}

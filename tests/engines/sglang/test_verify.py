@@ -182,6 +182,7 @@ def test_stopped_gateway_fails(testbed: EngineTestbed, engine: SglangServer) -> 
     assert "gateway is stopped" in causes["connection"]
 
 
+@pytest.mark.no_memory_tier
 @pytest.mark.parametrize("fault", ["retrieve error", "retrieve hang"])
 def test_recomputed_load_is_no_hit(testbed: EngineTestbed, engine: SglangServer, fault: str) -> None:
     with testbed.card_fault(fault):

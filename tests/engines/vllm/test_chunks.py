@@ -62,6 +62,7 @@ def test_restore_continues_a_local_hit_that_ends_inside_a_chunk(
     assert server.metric("prefix_cache_hits_total") - local == INSIDE
 
 
+@pytest.mark.no_memory_tier
 def test_failed_load_is_recomputed(testbed: VllmTestbed, server: VllmServer) -> None:
     prompt = testbed.stored_prompt(server, blocks=3 * CHUNK // BLOCK)
     failures = server.metric("akv_load_failed_blocks_total")
@@ -76,6 +77,7 @@ def test_full_device(testbed: VllmTestbed, server: VllmServer) -> None:
     verify_overflowing_chats(testbed, [server], testbed.reference_for(server), chats=24)
 
 
+@pytest.mark.no_memory_tier
 def test_chat_that_the_tier_serves_is_still_stored(testbed: VllmTestbed, tiered: VllmServer) -> None:
     chat = testbed.tokens(INSIDE + 5)
     with testbed.card_fault("store error"):
@@ -105,6 +107,7 @@ def test_longest_hit_wins(testbed: VllmTestbed, tiered: VllmServer) -> None:
     assert loaded_bytes(tiered)[1] == from_cards > 0
 
 
+@pytest.mark.no_memory_tier
 def test_failed_load_behind_the_tier_is_recomputed(testbed: VllmTestbed, tiered: VllmServer) -> None:
     prompt = testbed.stored_prompt(tiered, blocks=3 * CHUNK // BLOCK)
     testbed.verify(tiered, prompt[: INSIDE + 5])

@@ -24,6 +24,7 @@ from tests.support.vllm_testbed import (
 )
 
 
+@pytest.mark.no_memory_tier
 @pytest.mark.root
 def test_pipeline_on_two_nodes_restores_after_a_restart(testbed: VllmTestbed) -> None:
     flags: dict[str, Any] = {
@@ -142,6 +143,7 @@ def test_multi_connector_that_fails_requests_is_refused(testbed: VllmTestbed) ->
         assert '"kv_load_failure_policy": "recompute"' in server.read_log()
 
 
+@pytest.mark.no_memory_tier
 @pytest.mark.root
 def test_beside_other_connectors_with_dockers_default_shm(testbed: VllmTestbed, engine: VllmServer) -> None:
     events = f"ipc://{testbed.cluster.directory}/events"

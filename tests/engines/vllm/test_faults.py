@@ -13,6 +13,7 @@ def load_failures(engine: VllmServer) -> float:
     return engine.metric("akv_load_failed_blocks_total")
 
 
+@pytest.mark.no_memory_tier
 @pytest.mark.parametrize("engine", ["state"], indirect=True)
 def test_card_killed_during_a_load(testbed: VllmTestbed, engine: VllmServer) -> None:
     # A single batch, so that no other card has a copy of the prompt's start.
@@ -28,6 +29,7 @@ def test_card_killed_during_a_load(testbed: VllmTestbed, engine: VllmServer) -> 
     assert load_failures(engine) == failures
 
 
+@pytest.mark.no_memory_tier
 def test_gateway_killed_during_a_load(testbed: VllmTestbed, engine: VllmServer) -> None:
     prompt, failures = testbed.stored_prompt(engine), load_failures(engine)
     with testbed.during_load(engine, prompt):
@@ -42,6 +44,7 @@ def test_gateway_killed_during_a_load(testbed: VllmTestbed, engine: VllmServer) 
 
 
 # The second server has so few staging buffers that the abandoned reads hold most of them.
+@pytest.mark.no_memory_tier
 @pytest.mark.parametrize("engine", ["dense", "window"], indirect=True)
 def test_gateway_frozen_during_a_load(testbed: VllmTestbed, engine: VllmServer) -> None:
     prompt, failures = testbed.stored_prompt(engine), load_failures(engine)
@@ -59,6 +62,7 @@ def test_gateway_frozen_during_a_load(testbed: VllmTestbed, engine: VllmServer) 
     testbed.verify(engine, prompt)
 
 
+@pytest.mark.no_memory_tier
 def test_engine_sleeps_while_a_frozen_gateway_holds_its_memory(
     testbed: VllmTestbed, engine: VllmServer
 ) -> None:
@@ -74,18 +78,7 @@ def test_engine_sleeps_while_a_frozen_gateway_holds_its_memory(
     assert testbed.verify(engine, prompt).cached_tokens == 10 * BLOCK
 
 
-@pytest.mark.parametrize("engine", ["window"], indirect=True)
-def test_gateway_killed_during_a_store(testbed: VllmTestbed, engine: VllmServer) -> None:
-    prompt = testbed.tokens(10 * BLOCK + 5)
-    with testbed.card_fault("store hang"):
-        testbed.verify(engine, prompt)
-        testbed.wait_for_fault()
-        testbed.cluster.gateway.dataplane.kill()
-    engine.wait_idle()
-    testbed.wait_until_caching(engine)
-    testbed.verify(engine, prompt)
-
-
+@pytest.mark.no_memory_tier
 @pytest.mark.parametrize(
     ("engine", "fault"),
     [
@@ -110,6 +103,7 @@ def test_failed_load_is_recomputed_and_not_retried(
     assert testbed.counter("gets") - reads <= reads - start
 
 
+@pytest.mark.no_memory_tier
 @pytest.mark.parametrize("engine", ["state"], indirect=True)
 def test_prefix_that_only_the_engine_holds_is_stored_again(testbed: VllmTestbed, engine: VllmServer) -> None:
     prompt = testbed.tokens(6 * BLOCK + 5)
@@ -122,3 +116,25 @@ def test_prefix_that_only_the_engine_holds_is_stored_again(testbed: VllmTestbed,
     assert testbed.verify(engine, prompt).cached_tokens == 6 * BLOCK
     testbed.evict(engine)
     assert testbed.verify(engine, prompt).cached_tokens == 8 * BLOCK
+
+
+@pytest.mark.parametrize("engine", ["window"], indirect=True)
+def test_gateway_killed_during_a_store(testbed: VllmTestbed, engine: VllmServer) -> None:
+    prompt = testbed.tokens(10 * BLOCK + 5)
+    with testbed.card_fault("store hang"):
+        testbed.verify(engine, prompt)
+        testbed.wait_for_fault()
+        testbed.cluster.gateway.dataplane.kill()
+    engine.wait_idle()
+    testbed.wait_until_caching(engine)
+    testbed.verify(engine, prompt)
+
+
+def test_memory_tier_serves_without_any_card(testbed: VllmTestbed, engine: VllmServer) -> None:
+    testbed.wait_for_memory_tier()
+    earlier = testbed.stored_prompt(engine)
+    for card in testbed.cluster.cards:
+        card.kill()
+    later = testbed.stored_prompt(engine)
+    for prompt in (earlier, later):
+        assert testbed.verify(engine, prompt).cached_tokens == 10 * BLOCK

@@ -129,11 +129,13 @@ def test_akv_verify_passes(testbed: EngineTestbed, engine: VllmServer) -> None:
     testbed.cluster.wait_until(passes, "akv verify to see its restores")
 
 
+@pytest.mark.no_memory_tier
 @pytest.mark.gate
 def test_corrupted_block_is_recomputed(testbed: EngineTestbed, engine: VllmServer) -> None:
     engine_manual.check_corrupted_block(testbed, engine, engine.metric)
 
 
+@pytest.mark.no_memory_tier
 @pytest.mark.gate
 def test_requests_outlive_the_cards(testbed: EngineTestbed, engine: VllmServer) -> None:
     engine_manual.check_dead_cards(testbed, engine)

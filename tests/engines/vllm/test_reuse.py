@@ -100,6 +100,7 @@ def test_reply_that_ends_on_a_stop_string_is_stored(testbed: VllmTestbed, engine
     assert_same_output(restored, reference.complete(next_prompt))
 
 
+@pytest.mark.no_memory_tier
 @all_engines
 def test_concurrent_requests_read_and_hold_a_prefix_once(testbed: VllmTestbed, engine: VllmServer) -> None:
     prefix = testbed.stored_prompt(engine, blocks=28)[: 28 * BLOCK]
@@ -178,6 +179,7 @@ def test_concurrent_requests_store_a_shared_prefix_once(testbed: VllmTestbed, en
     testbed.expect_metrics(engine, store_bytes_total=stored + 10 * BLOCK_BYTES)
 
 
+@pytest.mark.no_memory_tier
 def test_preemption_while_stores_are_slow(testbed: VllmTestbed, engine: VllmServer) -> None:
     prompts = [testbed.tokens(5 * BLOCK + 28) for _ in range(6)]  # They fit until they generate a few tokens.
     preemptions = engine.metric("num_preemptions_total")

@@ -103,6 +103,7 @@ def test_stopped_gateway_fails(testbed: VllmTestbed, engine: VllmServer) -> None
     assert "gateway is stopped" in causes["connection"]
 
 
+@pytest.mark.no_memory_tier
 @pytest.mark.parametrize("engine", ["dense", "window"], indirect=True)
 def test_recomputed_load_is_no_hit(testbed: VllmTestbed, engine: VllmServer) -> None:
     with testbed.card_fault("retrieve error"):

@@ -6,6 +6,7 @@ from akv_client.restore.rule import EngineLoad
 from akv_client.sglang.restore.load_planner import LoadPlanner, PlannedLoad
 from akv_client.transfer.card_queue import Outcome, Transfer
 from akv_client.transfer.rate import Rate
+from akv_client.values import MEMORY_CARD
 
 from tests.support.simulated_link import Connector, Link
 
@@ -153,3 +154,48 @@ def test_slow_peer_is_declined_only_after_the_local_prefix(is_divisible: bool) -
     assert list(planner.decline(rates, lambda _: IDLE, now=0)) == [load]
     assert load.at_stake == range(90_000, LONG)
     assert not planner.being_served()
+
+
+def three_parts(*, is_divisible: bool = True) -> PlannedLoad:
+    """A hit with a half in memory, two fifths on the own card 1, and a tenth on the peer's card 2."""
+    memory, own, peer = (
+        Transfer("load", card, gibibytes << 30, trickle_seconds=60, queued_at=0)
+        for card, gibibytes in ((MEMORY_CARD, 15), (1, 12), (2, 3))
+    )
+    return PlannedLoad(peer, range(LONG), is_divisible, nearer=(memory, own))
+
+
+@pytest.mark.parametrize("is_divisible", [True, False])
+def test_three_parts_are_read_in_order(is_divisible: bool) -> None:
+    load = three_parts(is_divisible=is_divisible)
+    for transfer, arrived in zip(load.transfers, (0, 50_000, 90_000), strict=True):
+        assert load.current is transfer
+        assert load.usable_tokens == (arrived if is_divisible else 0)
+        assert load.at_stake == range(arrived, LONG)
+        transfer.remaining = 0
+    assert load.usable_tokens == LONG
+
+
+@pytest.mark.parametrize(("slow_card", "kept_tokens"), [(1, 50_000), (2, 90_000)])
+def test_each_part_is_judged_by_the_rate_of_its_source(slow_card: int, kept_tokens: int) -> None:
+    planner = Engine(7).planner
+    rates = {card: Rate(1e9 if card == slow_card else 10e9, measured_at=0) for card in (MEMORY_CARD, 1, 2)}
+    load = three_parts()
+    for transfer in load.transfers:
+        planner.add(load)
+        if list(planner.decline(rates, lambda _: IDLE, now=0)):
+            break
+        transfer.remaining = 0
+    assert load.usable_tokens == kept_tokens
+
+
+def test_part_in_memory_does_not_wait_for_the_loads_of_a_card() -> None:
+    planner = Engine(7).planner
+    on_card = PlannedLoad(Transfer("load", 1, 12 << 30, trickle_seconds=60, queued_at=0), range(LONG), True)
+    load = three_parts()
+    planner.add(on_card)
+    planner.add(load)
+    assert planner.being_served() == {on_card, load}
+    load.current.remaining = 0
+    planner.add(load)
+    assert planner.being_served() == {on_card}

@@ -5,11 +5,16 @@ from collections import deque
 import pytest
 from akv_client.sglang.restore.ack_order import AckOrder, merge_votes
 from akv_client.sglang.restore.load_planner import PlannedLoad
-from akv_client.sglang.restore.prefetch import DECLINED, SHORT_LOAD, Miss, Prefetch, State, Stop
+from akv_client.sglang.restore.prefetch import DECLINED, SHORT_LOAD, LocalPrefix, Miss, Prefetch, State, Stop
 from akv_client.transfer.card_queue import Transfer
-from akv_client.values import LoadMiss
+from akv_client.values import MEMORY_CARD, LoadMiss
 from hypothesis import given
 from hypothesis import strategies as st
+
+OWN_CARD = 1
+PEER = 2
+IN_MEMORY = LocalPrefix(MEMORY_CARD, frozenset("ab"))
+ON_THIS_SERVER = LocalPrefix(OWN_CARD, frozenset("abcde"))
 
 
 def planned(tokens: int, *, is_divisible: bool = True) -> PlannedLoad:
@@ -80,6 +85,37 @@ def test_hybrid_hit_that_stops_short_stops_all_ranks_at_once() -> None:
     load.transfer.remaining = 1
     prefetch.end("failed")
     assert prefetch.stop == Stop(0, "failed")
+
+
+def test_each_page_is_read_from_its_nearest_source() -> None:
+    prefetch = Prefetch(6, PEER, local_prefixes=[IN_MEMORY, ON_THIS_SERVER])
+    assert list(prefetch.count_pages("abcdef").items()) == [(MEMORY_CARD, 2), (OWN_CARD, 3), (PEER, 1)]
+    # SGLang may load only a part of a hit.
+    assert prefetch.count_pages("cd") == {OWN_CARD: 2}
+
+
+@pytest.mark.parametrize(
+    ("remaining", "fallback"),
+    [((2, 3, 1), IN_MEMORY), ((0, 3, 1), IN_MEMORY), ((0, 1, 1), IN_MEMORY), ((0, 0, 1), ON_THIS_SERVER)],
+)
+def test_fallback_is_the_longest_local_prefix_that_arrived_or_the_nearest(
+    remaining: tuple[int, ...], fallback: LocalPrefix
+) -> None:
+    prefetch = Prefetch(6, PEER, local_prefixes=[IN_MEMORY, ON_THIS_SERVER])
+    assert prefetch.fallback_pages == IN_MEMORY.pages
+    *nearer, last = (
+        Transfer("load", card, size, 1, 0) for card, size in prefetch.count_pages("abcdef").items()
+    )
+    load = PlannedLoad(last, range(6), is_divisible=False, nearer=tuple(nearer))
+    prefetch.start(load, 6)
+    for transfer, size in zip(load.transfers, remaining, strict=True):
+        transfer.remaining = size
+    prefetch.end("failed")
+    assert prefetch.fallback_pages == fallback.pages
+
+
+def test_hit_with_one_source_has_no_fallback() -> None:
+    assert not Prefetch(6, MEMORY_CARD).fallback_pages
 
 
 class Rank:
