@@ -186,9 +186,12 @@ bool Tier::drop_reclaimed_values() {
   return found_any;
 }
 
-// Checks the ready pages that the next fill would get.
+// Checks the ready pages that the next fill would get. If the kernel took them, the reserve starts small
+// again, so that an idle gateway does not compete with the page cache for a reserve that it does not use.
 bool Tier::drop_reclaimed_pages() {
-  return !pool_.give_back(pool_.take(std::min(kHugePageBytes, ready_bytes())));
+  if (pool_.give_back(pool_.take(std::min(kHugePageBytes, ready_bytes())))) return false;
+  demand_ = std::min<std::uint64_t>(demand_, 1);
+  return true;
 }
 
 bool Tier::resize() {
