@@ -56,8 +56,8 @@ def memory_tier_option(envvar: str | None = None) -> Any:
     """Return the option for the setting `memory_tier_size`. Its value is `auto`, `off` or a byte count."""
 
     def parse(text: str) -> str:
-        if text in ("auto", "off"):
-            return text
+        if text.lower() in ("auto", "off"):
+            return text.lower()
         size = parse_bytes(text)
         if size is None:
             raise typer.BadParameter(f"expected auto, off or a size such as 64G, got {text!r}")

@@ -181,9 +181,12 @@ def _findings(report: Report) -> Iterator[tuple[str, str]]:
     drives = f"{hardware.drives} x {format_bytes(hardware.drive_bytes)}"
     yield "Drives", f"{drives} serve {tiered.drive_share:.1%} of the hits"
 
-    gain = round(100 * tiered.gain_over_memory_tier)
-    comparison = f"{gain}% less prefill than with" if gain else "no gain over"
-    yield "Together", f"they hit {tiered.hit_ratio:.1%}: {comparison} the tier alone"
+    if tiered.memory_tier_bytes:
+        gain = round(100 * tiered.gain_over_memory_tier)
+        comparison = f"{gain}% less prefill than with" if gain else "no gain over"
+        yield "Together", f"they hit {tiered.hit_ratio:.1%}: {comparison} the tier alone"
+    else:
+        yield "Together", f"the drives hit {tiered.hit_ratio:.1%}"
 
     wear = report.on_drives.drive_writes_per_day
     if wear > hardware.dwpd:

@@ -16,7 +16,7 @@ _CALL_SECONDS = 2.0
 def describe_memory_tier(tier: cache_pb2.MemoryTier) -> str:
     if tier.off_reason:
         return f"off: {tier.off_reason}"
-    return f"up to {format_bytes(tier.size_bytes)} for recent blocks; --memory-tier changes that"
+    return f"up to {format_bytes(tier.size_bytes)} of idle memory for recent blocks (--memory-tier)"
 
 
 def fetch_memory_tier(paths: ServerPaths) -> cache_pb2.MemoryTier | None:
