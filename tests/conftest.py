@@ -22,6 +22,7 @@ from tests.support.cpu_report import CpuReport
 from tests.support.dns import FakeDns
 from tests.support.etcd import EtcdCluster, run_etcd
 from tests.support.paths import REPO_ROOT
+from tests.support.preload import preload_library
 from tests.support.prerequisites import check_marks
 
 # Fixed examples keep CI deterministic; `make properties` searches for new ones. No deadline, because timing
@@ -74,6 +75,18 @@ def backend(request: pytest.FixtureRequest) -> str:
 def loopback_net() -> LoopbackNet:
     """A random 127.x.y.0/24 for this test."""
     return LoopbackNet.pick()
+
+
+@pytest.fixture(scope="module")
+def steady_memory() -> Iterator[None]:
+    """Keep the blocks in the memory tiers of the gateways that a module starts.
+
+    Some virtual machines reclaim idle pages at any time, which would turn hits in memory into hits on a card.
+    """
+    with pytest.MonkeyPatch.context() as patch:
+        library = preload_library(REPO_ROOT / "tests/support/steady_memory.c")
+        patch.setenv("LD_PRELOAD", f"{os.getenv('LD_PRELOAD', '')} {library}".strip())
+        yield
 
 
 @pytest.fixture(scope="session")

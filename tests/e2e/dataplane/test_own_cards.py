@@ -126,6 +126,7 @@ def test_sealed_copies_outlive_their_source(start: Start, tmp_path: Path, encryp
 
 
 @pytest.mark.parametrize("encrypt", [False, True])
+@pytest.mark.usefixtures("steady_memory")
 def test_sealed_copies_reach_the_own_card_through_the_memory_tier(
     start: Start, tmp_path: Path, encrypt: bool
 ) -> None:

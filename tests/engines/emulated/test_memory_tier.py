@@ -18,7 +18,7 @@ from tests.support.links import REQUIRES_LINKS
 if TYPE_CHECKING:
     from bench.vllm.emulated.engine import Engine
 
-pytestmark = REQUIRES_LINKS
+pytestmark = [*REQUIRES_LINKS, pytest.mark.usefixtures("steady_memory")]
 
 PART = 1024
 # Full attention takes 2 KiB per token in each of them.

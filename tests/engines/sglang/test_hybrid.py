@@ -12,6 +12,8 @@ from tests.support.fork_server import ForkServer
 from tests.support.hit_sources import count_hits
 from tests.support.sglang_server import CACHE_FLAGS, PAGES, SglangServer
 
+pytestmark = pytest.mark.usefixtures("steady_memory")
+
 FLAGS = {
     "gemma3": ["--tp-size=2"],
     "qwen3_next": ["--max-mamba-cache-size=16", '--json-model-override-args={"full_attention_interval": 4}'],

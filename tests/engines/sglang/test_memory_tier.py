@@ -17,6 +17,8 @@ from tests.support.own_cards import run_servers
 from tests.support.sglang_backend import Backend
 from tests.support.sglang_server import CACHE_FLAGS, SglangServer
 
+pytestmark = pytest.mark.usefixtures("steady_memory")
+
 PAGES = 4
 VALUES_PER_PAGE = 2  # K and V.
 SOURCE = [0, 1, 2, 3]

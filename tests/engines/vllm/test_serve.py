@@ -2,11 +2,14 @@
 
 from pathlib import Path
 
+import pytest
+
 from tests.support.engine_testbed import ALWAYS_LOAD, assert_no_exception
 from tests.support.hit_sources import check_restarts_under_akv_serve
 from tests.support.vllm_testbed import VllmTestbed
 
 
+@pytest.mark.usefixtures("steady_memory")
 def test_memory_outlasts_the_engine_and_the_drive_outlasts_the_server(
     testbed: VllmTestbed, short_path: Path
 ) -> None:

@@ -5,6 +5,7 @@ from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
+import pytest
 from akv_client import Client, connect
 from akv_client.values import MEMORY_CARD
 
@@ -57,6 +58,7 @@ def converse(clients: Sequence[Client | SimulatedClient], settle: Callable[[Any]
                 yield found.card == found.own_card, found.card == MEMORY_CARD
 
 
+@pytest.mark.usefixtures("steady_memory")
 def test_model_agrees_with_the_real_gateways() -> None:
     clock = Clock()
     hosts = [Server(clock) for _ in range(SERVERS)]

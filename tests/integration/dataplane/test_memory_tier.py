@@ -23,6 +23,8 @@ from tests.support.dataplane import Dataplane, TestCard
 from tests.support.procs import DEFAULT_TIMEOUT, wait_until
 from tests.support.softcard import Card
 
+pytestmark = pytest.mark.usefixtures("steady_memory")
+
 SECRET = bytes(range(32))
 TIER = 48 * MIB
 BLOCK = 100 * KIB
