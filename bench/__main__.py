@@ -20,7 +20,6 @@ from bench.suites import (
     encryption,
     eviction,
     failures,
-    host_memory,
     lookup,
     peers_disk,
     peers_memory,
@@ -37,7 +36,6 @@ from controlplane.base.programs import ProgramNotFoundError
 SUITES: dict[str, Callable[[Options, Result], None]] = {
     "size": size.run,
     "agents": agents.run,
-    "host-memory": host_memory.run,
     "peers-disk": peers_disk.run,
     "peers-memory": peers_memory.run,
     "restore": restore.run,
@@ -53,7 +51,7 @@ SUITES: dict[str, Callable[[Options, Result], None]] = {
 }
 _GROUPS = {"peers": ["peers-disk", "peers-memory"]}
 # The simulations and predictions, with the functions that render their tables. A repeat uses another seed.
-_SIMULATIONS = {"host-memory": host_memory.tables, "agents": agents_report.tables, "size": size.table}
+_SIMULATIONS = {"agents": agents_report.tables, "size": size.table}
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

@@ -12,7 +12,7 @@ from pathlib import Path
 from bench.agents import report as agents_report
 from bench.failures import report
 from bench.results import REPO_ROOT, Result
-from bench.suites import host_memory, peers_disk, size
+from bench.suites import peers_disk, size
 
 PAGES = ("docs/performance.md", "docs/failures.md")
 
@@ -20,7 +20,6 @@ _SECTION = re.compile(r"(<!-- benchmark ([\w-]+) -->\n).*?(<!-- end -->)", re.DO
 _RENDERERS = {
     "agents": agents_report.summary,
     "failures": report.details,
-    "host-memory": host_memory.tables,
     "peers-disk": peers_disk.tables,
     "size": size.table,
 }

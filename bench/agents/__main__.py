@@ -21,16 +21,16 @@ from bench.agents.setups import (
     AKV,
     ALWAYS_LOAD,
     ENGINE_CASES,
+    FURTHER_CASES,
     NO_CACHE,
     ROUTINGS,
-    SLOW_NETWORK_CASES,
     SYSTEMS,
 )
 from bench.results import format_number
 from bench.vllm.emulated.client import temporary_emulator
 from controlplane.base.programs import ProgramNotFoundError
 
-_CASES = AGENT_CASES | SLOW_NETWORK_CASES | ENGINE_CASES
+_CASES = AGENT_CASES | FURTHER_CASES | ENGINE_CASES
 _GROUPS = {"all-agents": list(AGENT_CASES), "all-engine": list(ENGINE_CASES)}
 
 
@@ -61,6 +61,7 @@ def _parser() -> argparse.ArgumentParser:
         add(f"--{name}", type=int, metavar="N")
     for name in (
         "gbps",
+        "card-gib",
         "link-gbits",
         "cores",
         "file-gbps",

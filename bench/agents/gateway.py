@@ -24,9 +24,10 @@ from bench.restore.report import (
     published_cpu,
 )
 
-# CPU seconds per GB: of a hit in the memory tier, and what filling the tier adds to a read or a store.
-MEMORY_HIT_CPU = 0.12
-MEMORY_FILL_CPU = 0.15
+# The CPU seconds per GB of a hit in the memory tier, and those that filling the tier adds to a read or a
+# store. Both were measured with values of 10 MiB, as the sum of the client, the gateway and the card.
+MEMORY_HIT_CPU = 0.10
+MEMORY_FILL_CPU = 0.12
 
 # The gateway's limits for the values that wait to be copied to its cards. See docs/design/placement.md.
 MAX_PENDING_COPIES = 16_384

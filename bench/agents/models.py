@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 
 from bench.agents.setups import Setup
 from bench.vllm.emulated.layouts import DENSE, MLA, RECURRENT, Layout
-from bench.vllm.emulated.scaled_models import MODELS, STEP_SECONDS, Model
+from bench.vllm.emulated.scaled_models import COPY_BYTES_PER_SECOND, MODELS, STEP_SECONDS, Model
 
 _REFERENCE_POSITION = 50_000
 
@@ -20,7 +20,9 @@ class SimulatedModel:
         emulated: Its `tokens_per_second` is the mean rate over a prompt of 100,000 tokens.
         gpus: The GPUs of one engine.
         doubling_position: The position at which attention takes as many operations as the rest of the model.
-        read_seconds: The time that a decode step needs to read one token's KV, at 2.5 TB/s per GPU.
+        read_seconds: The time that a decode step needs to read one token's KV, at 2.5 TB/s per H100.
+        min_step_seconds: The time that a step needs to read the weights.
+        copy_bytes_per_second: The bandwidth between the host and all GPUs of one engine.
         has_identical_kv: All GPUs have the same KV, so that akv divides each load and broadcasts it.
     """
 
@@ -28,6 +30,8 @@ class SimulatedModel:
     gpus: int
     doubling_position: float
     read_seconds: float
+    min_step_seconds: float = STEP_SECONDS
+    copy_bytes_per_second: float = COPY_BYTES_PER_SECOND
     has_identical_kv: bool = False
 
     def prefill_seconds(self, start: int, end: int) -> float:
@@ -37,7 +41,7 @@ class SimulatedModel:
 
     def step_seconds(self, prefill_seconds: float, decoded_context: int) -> float:
         """Return the duration of a step, given its prefill and the total length of its decoding requests."""
-        return max(STEP_SECONDS, prefill_seconds) + decoded_context * self.read_seconds
+        return max(self.min_step_seconds, prefill_seconds) + decoded_context * self.read_seconds
 
     def with_block_size(self, tokens: int) -> SimulatedModel:
         """Return the model with a block size of `tokens`, and a device cache of unchanged capacity."""
@@ -71,10 +75,22 @@ _LLAMA = SimulatedModel(
     _shrink(MODELS["dense"], _DENSE, 32), gpus=8, doubling_position=53_000, read_seconds=16e-9
 )
 _WIDE_LLAMA = replace(_LLAMA, emulated=_shrink(MODELS["dense"], _WIDE_DENSE, 256))
+_LARGE_BLOCKS = _LLAMA.with_block_size(1024)
+_ONE_GPU = replace(_LARGE_BLOCKS, gpus=1, doubling_position=30_000, copy_bytes_per_second=40e9)
+# On an H100.
+_LLAMA_8B = replace(
+    _ONE_GPU.emulated, name="Llama-8B", token_bytes=128 << 10, tokens_per_second=13_000, blocks=419
+)
+# On an H200, which reads 3.8 TB/s.
+_QWEN_32B = replace(
+    _ONE_GPU.emulated, name="Qwen3-32B", token_bytes=256 << 10, tokens_per_second=4000, blocks=336
+)
 
 # Most of a simulation's CPU time is spent per block, so most models have large blocks.
 SIMULATED_MODELS = {
-    "dense": _LLAMA.with_block_size(1024),
+    "dense": _LARGE_BLOCKS,
+    "dense-8b": replace(_ONE_GPU, emulated=_LLAMA_8B, read_seconds=52e-9, min_step_seconds=0.008),
+    "dense-32b": replace(_ONE_GPU, emulated=_QWEN_32B, read_seconds=69e-9, min_step_seconds=0.012),
     "dense-small-blocks": _WIDE_LLAMA.with_block_size(16),
     "mla": SimulatedModel(
         _shrink(MODELS["mla"], _MLA, 16),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -13,10 +14,9 @@ FILESYSTEM_TIER = "fs"
 SHARED_FILESYSTEM = "shared-fs"
 DISK_BACKEND = "disk"
 DIRECT_FILES = "direct"
-AKV_UNSHARED = "akv-unshared"
 AKV = "akv"
-AKV_ALONE = "akv-alone"
 ALWAYS_LOAD = "always"
+IDEAL = "ideal"
 SYSTEMS = {
     NO_CACHE: "no cache",
     CPU_TIER: "CPU tier",
@@ -24,15 +24,16 @@ SYSTEMS = {
     SHARED_FILESYSTEM: "CPU tier + shared file system",
     DISK_BACKEND: "disk backend",
     DIRECT_FILES: "GPU-direct files",
-    AKV_UNSHARED: "CPU tier + akv, not shared",
-    AKV: "CPU tier + akv",
-    AKV_ALONE: "akv alone",
+    AKV: "akv",
     ALWAYS_LOAD: "always_load",
+    IDEAL: "ideal cache",
 }
 """The systems' titles. `ALWAYS_LOAD` is `AKV` with the option `always_load`."""
 
 DISK_CACHES = (DISK_BACKEND, DIRECT_FILES)
 """vLLM's disk caches without a CPU tier."""
+RIVALS = (CPU_TIER, FILESYSTEM_TIER, SHARED_FILESYSTEM, *DISK_CACHES)
+AKV_SYSTEMS = (AKV, ALWAYS_LOAD)
 
 STICKY = "sticky"
 ROUND_ROBIN = "round-robin"
@@ -47,6 +48,7 @@ LATENCY = "mean latency, s"
 COMPUTED = "computed, %"
 DECLINED = "declined loads"
 NETWORK = "received per server, Gbit/s"
+READ = "read from drives per server, GB/s"
 WRITTEN = "written per server, GB/s"
 GPU_WAIT = "GPUs waiting for the scheduler, % of the time"
 HIT_TTFT = "hits' TTFT, s"
@@ -62,11 +64,12 @@ class Setup:
 
     Attributes:
         scenario: A function in `scenarios.py`.
-        tier_gib: Each engine's host memory for vLLM's CPU tier. With 0, akv runs without that tier.
+        tier_gib: Each server's host memory for vLLM's CPU tier, or for akv's memory tier, which 0 turns off.
         system: A key of `SYSTEMS`.
         engines: The number of servers, each with one engine. The `cards` are divided among the servers.
         drives_per_card: vLLM's disk caches get the drives of all cards, divided evenly among the engines.
         gbps: Each drive's bandwidth in each direction, in GB/s.
+        card_gib: The capacity of each card. vLLM's disk caches are not limited by it.
         link_gbits: Each server's network bandwidth in each direction, in Gbit/s.
         cores: The most cores that each server's gateway and cards use together.
         file_gbps: The bandwidth of one thread of vLLM's disk caches. The filesystem tier runs each load or
@@ -99,6 +102,7 @@ class Setup:
     cards: int = 4
     drives_per_card: int = 1
     gbps: float = 7.0
+    card_gib: float = math.inf
     link_gbits: float = 100.0
     cores: float = 32.0
     file_gbps: float = 10.0
@@ -126,36 +130,44 @@ class Setup:
 
     def simplified(self) -> Setup:
         """Return an equivalent setup, so that setups with the same figures are simulated only once."""
-        system = self.system
-        if self.engines == 1:
-            system = {SHARED_FILESYSTEM: FILESYSTEM_TIER, AKV_UNSHARED: AKV}.get(system, system)
-        uses_network = system in (SHARED_FILESYSTEM, AKV, AKV_ALONE, ALWAYS_LOAD)
-        return replace(self, system=system, link_gbits=self.link_gbits if uses_network else Setup.link_gbits)
+        setup = self
+        if self.system in (NO_CACHE, CPU_TIER, IDEAL):
+            setup = replace(setup, drives_per_card=Setup.drives_per_card, gbps=Setup.gbps)
+        if self.system in (NO_CACHE, IDEAL, *DISK_CACHES):
+            setup = replace(setup, tier_gib=0)
+        if self.system not in AKV_SYSTEMS:
+            setup = replace(setup, card_gib=Setup.card_gib)
+        return setup
 
 
-# The CPU tiers take half of a server's memory, at 256 GiB per GPU.
-_SERVER = Setup("agents", tier_gib=1024, cards=1, drives_per_card=8, users=48, seconds=200, skip_seconds=0.1)
-_SMALL_POOLS = replace(_SERVER, tier_gib=160, engines=4, cards=4)
+# A tier of 1 TiB is half of the memory of a server with 256 GiB per GPU.
+_RENTED = Setup("agents", tier_gib=1024, cards=1, users=48, seconds=1000, skip_seconds=0.1)
+_ONE_GPU = replace(_RENTED, tier_gib=128, gbps=2, cores=8)
 
 AGENT_CASES = {
-    "one-server": _SERVER,
-    "two-drives": replace(_SERVER, drives_per_card=2),
-    "small-blocks": replace(_SERVER, model="dense-small-blocks", charge_cpu=True),
-    "llm-d": replace(_SERVER, engines=3, cards=3, drives_per_card=2, users=144, routing=LLM_D),
-    "round-robin": replace(_SERVER, engines=4, cards=4, drives_per_card=6, users=128, routing=ROUND_ROBIN),
-    "mla": replace(_SERVER, model="mla", drives_per_card=4),
-    "hybrid": replace(_SERVER, model="hybrid", tier_gib=512, drives_per_card=4),
-    "small-pool": replace(_SMALL_POOLS, drives_per_card=2, users=192),
-    "slow-cards": replace(
-        _SMALL_POOLS, drives_per_card=1, gbps=0.5, users=24, routing=ROUND_ROBIN, block_tokens=256
-    ),
+    "one-server": replace(_RENTED, drives_per_card=8),
+    "70b-1d": replace(_RENTED, gbps=5),
+    "70b-512": replace(_RENTED, tier_gib=512),
+    "70b-256": replace(_RENTED, tier_gib=256),
+    "70b-net": replace(_RENTED, gbps=0.5),
+    "70b-boot": replace(_RENTED, gbps=0.15, card_gib=64),
+    "8b": replace(_ONE_GPU, model="dense-8b", users=20),
+    "32b": replace(_ONE_GPU, model="dense-32b", users=10, seconds=1200),
+    "hybrid": replace(_RENTED, model="hybrid", tier_gib=512, gbps=3, users=128),
 }
 
-# These cases compare only the `SHARING_SYSTEMS`.
-SLOW_NETWORK_CASES = {
-    f"{name}-25": replace(setup, link_gbits=25) for name, setup in AGENT_CASES.items() if setup.engines > 1
+_SHORT = replace(_RENTED, seconds=200)
+_SMALL_POOLS = replace(_SHORT, tier_gib=160, engines=4, cards=4)
+
+# The benchmark omits these cases to save CPU time. Only `python -m bench.agents` runs them.
+FURTHER_CASES = {
+    "mla": replace(_SHORT, model="mla", drives_per_card=4),
+    "small-blocks": replace(_SHORT, model="dense-small-blocks", drives_per_card=8, charge_cpu=True),
+    "llm-d": replace(_SHORT, engines=3, cards=3, drives_per_card=2, users=144, routing=LLM_D),
+    "round-robin": replace(_SHORT, engines=4, cards=4, drives_per_card=6, users=128, routing=ROUND_ROBIN),
+    "small-pool": replace(_SMALL_POOLS, drives_per_card=2, users=192),
+    "slow-cards": replace(_SMALL_POOLS, gbps=0.5, users=24, routing=ROUND_ROBIN, block_tokens=256),
 }
-SHARING_SYSTEMS = (FILESYSTEM_TIER, SHARED_FILESYSTEM, AKV_UNSHARED, AKV)
 
 _ONE_ENGINE = Setup("", block_tokens=256)
 _COLD = replace(_ONE_ENGINE, scenario="cold", cards=1)

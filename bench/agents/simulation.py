@@ -24,20 +24,22 @@ from bench.agents.conversations import MAX_TOKENS
 from bench.agents.disk_caches import direct_files_connector, disk_backend_connector
 from bench.agents.engine import SimulatedEngine
 from bench.agents.filesystem_tier import filesystem_connector
-from bench.agents.gateway import Cards, Gateway
+from bench.agents.gateway import Card, Cards, Gateway
+from bench.agents.ideal_cache import ideal_connector
 from bench.agents.links import Server
 from bench.agents.models import model_of
 from bench.agents.setups import (
     AKV,
-    AKV_ALONE,
-    AKV_UNSHARED,
+    AKV_SYSTEMS,
     ALWAYS_LOAD,
     CPU_TIER,
     DIRECT_FILES,
     DISK_CACHES,
     FILESYSTEM_TIER,
+    IDEAL,
     NETWORK,
     NO_CACHE,
+    READ,
     SHARED_FILESYSTEM,
     WRITTEN,
     Figures,
@@ -45,7 +47,6 @@ from bench.agents.setups import (
 )
 from bench.agents.volume import Volume
 from bench.vllm.emulated.config import EngineConfig, Gpu
-from bench.vllm.emulated.scaled_models import COPY_BYTES_PER_SECOND
 
 # Garbage collection must be rare, because each collection traverses every token of every prompt.
 _ALLOCATIONS_PER_COLLECTION = 100_000
@@ -72,6 +73,7 @@ class Simulation:
         self._numbers = itertools.count()
         self._engines: list[SimulatedEngine] = []
         self._gigabyte = 1e9 / self.model.emulated.scale
+        self._tier_bytes = int(setup.tier_gib * 2**30 / self.model.emulated.scale)
         self._servers = [Server(self.clock) for _ in range(setup.engines)]
         self._volumes = [Volume(self.clock, server) for server in self._servers]
         if setup.system == SHARED_FILESYSTEM:
@@ -79,18 +81,22 @@ class Simulation:
                 volume.join(self._volumes)
         self._cards = Cards(self.clock, self._servers, setup.cards, setup.seed)
         self._cards.next_cards.extend(setup.placement)
-        self._gateways = [self._create_gateway(server) for server in self._servers]
-        self._uses_cards = setup.system in (AKV, AKV_UNSHARED, AKV_ALONE, ALWAYS_LOAD)
+        self._gateways = [
+            Gateway(self._cards, server, has_peers=setup.engines > 1, memory_bytes=self._tier_bytes)
+            for server in self._servers
+        ]
+        self._uses_cards = setup.system in AKV_SYSTEMS
         seams.install(self.clock, self._connect, self.model.emulated.scale, self.model.gpus)
         if self.model.has_identical_kv:
             seams.divide_loads()
         gc.set_threshold(_ALLOCATIONS_PER_COLLECTION)
 
     def limit_links(self, gbps: float) -> None:
-        """Set the bandwidth of each drive to `gbps`, and limit the servers' network links and cores."""
+        """Limit each drive to `gbps`, and also limit the cards' capacity, the network and the cores."""
         setup = self.setup
         gigabyte = self._gigabyte
         self._cards.set_rate(setup.drives_per_card * gbps * gigabyte)
+        self._cards.set_capacity(setup.card_gib * 2**30 / self.model.emulated.scale)
         drives_per_engine = setup.drives / setup.engines
         for volume in self._volumes:
             volume.set_rates(drives_per_engine * gbps * gigabyte, setup.file_gbps * gigabyte)
@@ -110,7 +116,7 @@ class Simulation:
         gpu = Gpu(
             checks=False,
             checkpoint_alignment=None,
-            copy_bytes_per_second=COPY_BYTES_PER_SECOND / emulated.scale,
+            copy_bytes_per_second=self.model.copy_bytes_per_second / emulated.scale,
             broadcast_bytes_per_second=_BROADCAST_BYTES_PER_SECOND / emulated.scale,
             poll_seconds=_WORKER_POLL_SECONDS,
         )
@@ -122,7 +128,8 @@ class Simulation:
         block_tokens = emulated.layout.block_size
         if engine.block_bytes() != block_tokens * emulated.emulated_token_bytes:
             raise ValueError(f"{emulated.name} cannot have blocks of {block_tokens} tokens")
-        if system != NO_CACHE and self.setup.tier_gib and engine.block_bytes() % mmap.PAGESIZE:
+        has_cpu_tier = system in (CPU_TIER, FILESYSTEM_TIER, SHARED_FILESYSTEM)
+        if has_cpu_tier and engine.block_bytes() % mmap.PAGESIZE:
             raise ValueError(
                 f"vLLM would pad the emulated blocks of {block_tokens} tokens, and so cache fewer of them; "
                 "use larger blocks, or the model dense-small-blocks"
@@ -186,22 +193,19 @@ class Simulation:
         return sum(engine.gpu_wait_seconds for engine in self._engines)
 
     def traffic(self) -> Figures:
-        """Return the gigabits that all servers have received, and the gigabytes that they have written."""
+        """Return the gigabits that all servers have received, and the gigabytes that their drives moved."""
         received = sum(server.inbound.carried for server in self._servers)
-        drives = [card.writes for card in self._cards.all] + [volume.writes for volume in self._volumes]
-        written = sum(link.carried for link in drives)
-        return {NETWORK: 8 * received / self._gigabyte, WRITTEN: written / self._gigabyte}
+        drives: list[Card | Volume] = [*self._cards.all, *self._volumes]
+        return {
+            NETWORK: 8 * received / self._gigabyte,
+            READ: sum(drive.reads.carried for drive in drives) / self._gigabyte,
+            WRITTEN: sum(drive.writes.carried for drive in drives) / self._gigabyte,
+        }
 
     @property
     def _starting_server(self) -> int:
         """The index of the server of the engine that is starting. The servers get engines in turn."""
         return len(self._engines) % self.setup.engines
-
-    def _create_gateway(self, server: Server) -> Gateway:
-        has_peers = self.setup.engines > 1 and self.setup.system != AKV_UNSHARED
-        memory_gib = self.setup.tier_gib if self.setup.system == AKV_ALONE else 0
-        memory_bytes = memory_gib * 2**30 / self.model.emulated.scale
-        return Gateway(self._cards, server, has_peers=has_peers, memory_bytes=memory_bytes)
 
     def _connect(self) -> SimulatedClient:
         return SimulatedClient(self.clock, self._gateways[self._starting_server])
@@ -210,8 +214,8 @@ class Simulation:
         return sum(engine.stats().metrics[name] for engine in self._engines)
 
     def _disk_cache_connector(self, system: str) -> dict[str, object]:
-        if self.setup.model != "dense":
-            raise ValueError("vLLM's disk caches without a CPU tier are simulated only for the model dense")
+        if not self.setup.model.startswith("dense"):
+            raise ValueError("vLLM's disk caches without a CPU tier are simulated only for dense models")
         volume = self._volumes[self._starting_server]
         if system == DIRECT_FILES:
             return direct_files_connector(self.clock, volume, self.model.gpus)
@@ -222,19 +226,19 @@ class Simulation:
         """Return the context in which an engine starts, which yields its `--kv-transfer-config`."""
         if system == NO_CACHE:
             return nullcontext(None)
+        if system == IDEAL:
+            return nullcontext(ideal_connector())
         if system in DISK_CACHES:
             return nullcontext(self._disk_cache_connector(system))
-        scale = self.model.emulated.scale
-        tier_bytes = 0 if system == AKV_ALONE else int(self.setup.tier_gib * 2**30 / scale)
         if system in (FILESYSTEM_TIER, SHARED_FILESYSTEM):
-            return filesystem_connector(self.clock, self._volumes[self._starting_server], tier_bytes)
+            return filesystem_connector(self.clock, self._volumes[self._starting_server], self._tier_bytes)
         if system == CPU_TIER:
             tier = {"kv_connector": "OffloadingConnector", "kv_role": "kv_both"}
-            return nullcontext({**tier, "kv_connector_extra_config": {"cpu_bytes_to_use": tier_bytes}})
+            size = {"cpu_bytes_to_use": self._tier_bytes}
+            return nullcontext({**tier, "kv_connector_extra_config": size})
         options = {
-            "staging_bytes": int(VLLM_STAGING_BYTES * self.model.gpus / scale),
+            "staging_bytes": int(VLLM_STAGING_BYTES * self.model.gpus / self.model.emulated.scale),
             "always_load": system == ALWAYS_LOAD,
         }
-        flags = ["--kv-offloading-size", str(tier_bytes / 2**30)] if tier_bytes else []
-        *_, config = attach(["vllm", "serve", "model", *flags], {**options, **self.setup.options})
+        *_, config = attach(["vllm", "serve", "model"], {**options, **self.setup.options})
         return nullcontext(json.loads(config))

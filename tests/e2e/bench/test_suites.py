@@ -12,7 +12,6 @@ from bench.results import Result
 from bench.suites import peers_disk, peers_memory
 
 _NEED_DOWNLOADS = (
-    "host-memory",
     "agents",
     "peers-disk",
     "peers-memory",

@@ -10,6 +10,7 @@ from bench.agents import report
 from bench.agents.runner import simulate
 from bench.agents.setups import (
     AGENT_CASES,
+    AKV,
     ALWAYS_LOAD,
     COMPUTED,
     CPU_TIER,
@@ -17,18 +18,20 @@ from bench.agents.setups import (
     DISK_CACHES,
     ENGINE_CASES,
     FILESYSTEM_TIER,
+    FURTHER_CASES,
     GPU_WAIT,
     HIT_TTFT,
+    IDEAL,
     NO_CACHE,
     PER_TOKEN,
-    REQUESTS,
+    READ,
     SYSTEMS,
     TTFT_P50,
     WRITTEN,
     Figures,
 )
 from bench.results import Result
-from bench.suites import agents, host_memory
+from bench.suites import agents
 from bench.vllm.emulated.client import Emulator
 from bench.vllm.emulated.scaled_models import MODELS, STEP_SECONDS
 
@@ -42,7 +45,7 @@ _GIGABYTES = 100_000 * _MODEL.token_bytes / 1e9
 
 @pytest.fixture
 def run(emulator: Emulator, tmp_path: Path) -> Run:
-    cases = AGENT_CASES | ENGINE_CASES
+    cases = AGENT_CASES | FURTHER_CASES | ENGINE_CASES
     return lambda case, **changes: simulate(emulator, replace(cases[case], **changes), tmp_path)
 
 
@@ -98,10 +101,16 @@ def test_engines_of_one_simulation_share_their_blocks(run: Run) -> None:
     assert figures[COMPUTED] < 20
 
 
-def test_no_store_is_lost_without_a_cpu_tier(run: Run) -> None:
+def test_no_store_is_lost_without_a_memory_tier(run: Run) -> None:
     # The simulation also fails by itself if the warm-up loses a store.
     figures = run("one-server", tier_gib=0, seconds=40)
     assert figures[COMPUTED] < 20
+
+
+def test_memory_tier_serves_hits_in_front_of_a_slow_small_card(run: Run) -> None:
+    figures = run("70b-boot", users=36, seconds=40)
+    assert figures[COMPUTED] < 20
+    assert figures[READ] < 0.01
 
 
 def test_filesystem_tier_restores_what_the_cpu_tier_has_evicted(run: Run) -> None:
@@ -132,22 +141,10 @@ def test_same_setup_gives_the_same_figures(run: Run) -> None:
     assert first == second
 
 
-def test_quick_benchmark_measures_every_system(emulator: Emulator) -> None:
+def test_quick_benchmark_compares_akv_with_its_rivals_and_an_ideal_cache(emulator: Emulator) -> None:
     result = Result(suite="agents", quick=True)
     agents.measure(emulator, result, seeds=1, trace=None, quick=True)
-    rows = dict(result.samples[COMPUTED])
-    assert list(rows.pop("one-server")) == list(SYSTEMS.values())
-    for_every_model = [title for system, title in SYSTEMS.items() if system not in DISK_CACHES]
-    assert all(list(row) == for_every_model for row in rows.values())
+    rows = result.samples[COMPUTED]
+    assert {SYSTEMS[system] for system in DISK_CACHES} < rows["one-server"].keys()
+    assert all(row[SYSTEMS[AKV]] and row[SYSTEMS[IDEAL]][0] < 20 for row in rows.values())
     assert "hybrid" in report.tables(result)
-
-
-def test_quick_host_memory_benchmark_has_no_filesystem_tier_without_a_cpu_tier(emulator: Emulator) -> None:
-    result = Result(suite="host-memory", quick=True)
-    host_memory.measure(emulator, result, seeds=1, trace=None, quick=True)
-    without_tier, with_tier = result.samples[REQUESTS].values()
-    assert with_tier.keys() - without_tier.keys() == {
-        "filesystem tier, 8 drives",
-        "filesystem tier, 2 drives",
-    }
-    assert "| 128 | " in host_memory.tables(result)

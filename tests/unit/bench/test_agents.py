@@ -19,9 +19,8 @@ from bench.agents.eviction import PrefixCache, Value
 from bench.agents.gateway import Cards, Gateway
 from bench.agents.links import Link, Server
 from bench.agents.models import SIMULATED_MODELS
-from bench.agents.report import tables
 from bench.agents.routers import LlmdRouter
-from bench.agents.setups import AKV, LATENCY, REQUESTS, SYSTEMS, TTFT_P99
+from bench.agents.setups import AKV, CPU_TIER, REQUESTS, SYSTEMS, TTFT_P50, TTFT_P99
 from bench.agents.volume import Volume
 from bench.publish import publish
 from bench.restore.report import CARD, CLIENT, GATEWAY, LOCAL_READ, TCP_READ, published_cpu
@@ -252,19 +251,19 @@ def test_messages_depend_only_on_the_seed() -> None:
     assert max(message.reply_tokens for message in first) > 100
 
 
-@pytest.mark.parametrize(("requests", "latency", "missed"), [(0.96, 1.09, 0), (0.94, 1, 1), (0.9, 1.2, 2)])
-def test_page_labels_the_simulation_and_report_shows_missed_targets(
-    tmp_path: Path, requests: float, latency: float, missed: int
+@pytest.mark.parametrize(("requests", "missed"), [(1.95, 0), (1.9, 1)])
+def test_page_labels_the_simulation_and_shows_a_missed_target(
+    tmp_path: Path, requests: float, missed: int
 ) -> None:
     result = Result(suite="agents", conditions={"trace": "t", "seeds": 2, "cases": {"case": {"engines": 4}}})
     for base in (1, 3):
         for system, title in SYSTEMS.items():
-            result.add("case", title, REQUESTS, base * (requests if system == AKV else 1))
-            result.add("case", title, LATENCY, base * (latency if system == AKV else 1))
+            result.add("case", title, REQUESTS, base * {AKV: requests, CPU_TIER: 2}.get(system, 1))
+            result.add("case", title, TTFT_P50, base)
             result.add("case", title, TTFT_P99, base)
     result.save(tmp_path / "build")
     page = tmp_path / "performance.md"
     page.write_text("<!-- benchmark agents -->\n<!-- end -->\n")
     publish(tmp_path / "build", tmp_path, [page])
     assert "simulated requests/s" in page.read_text()
-    assert tables(result).count("missed") == missed
+    assert page.read_text().count("missed") == missed

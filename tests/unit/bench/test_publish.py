@@ -73,12 +73,9 @@ def test_plot_is_reproducible(tmp_path: Path) -> None:
     assert (tmp_path / "first.svg").read_text() == (tmp_path / "second.svg").read_text()
 
 
-@pytest.mark.parametrize(
-    ("drives", "case", "akv"),
-    [(8, "one-server", [setups.AKV_ALONE]), (2, "two-drives", [setups.AKV_ALONE, setups.AKV])],
-)
-def test_readme_shows_the_committed_request_rates(drives: int, case: str, akv: list[str]) -> None:
+@pytest.mark.parametrize(("drives", "case"), [("8 drives", "one-server"), ("1 drive", "70b-1d")])
+def test_readme_shows_the_committed_request_rates(drives: str, case: str) -> None:
     rates = committed("agents").samples[setups.REQUESTS][case]
-    systems = [*akv, *setups.DISK_CACHES, setups.FILESYSTEM_TIER]
-    row = README.partition(f"| Requests/s, {drives} drives |")[2].splitlines()[0]
-    assert re.findall(r"\d\.\d+", row) == [f"{fmean(rates[setups.SYSTEMS[name]]):.1f}" for name in systems]
+    systems = [setups.AKV, *setups.DISK_CACHES, setups.FILESYSTEM_TIER]
+    row = README.partition(f"| Requests/s, {drives} |")[2].splitlines()[0]
+    assert re.findall(r"\d\.\d+", row) == [f"{fmean(rates[setups.SYSTEMS[name]]):.2f}" for name in systems]
