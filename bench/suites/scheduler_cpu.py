@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 from akv_client.connector_options import VLLM_STAGING_BYTES
 
 from akv.cli.local import LocalCluster
+from bench.drives import DRIVES_ONLY
 from bench.options import Options
 from bench.results import Result, require
 from bench.vllm.emulated.client import Emulator
@@ -86,7 +87,7 @@ def run(options: Options, result: Result) -> None:
         "block_bytes": _BLOCK_BYTES,
         "scale": _SCALE,
     }
-    with LocalCluster(cards=0) as cluster, Emulator(cluster.directory) as emulator:
+    with LocalCluster(cards=0, settings=DRIVES_ONLY) as cluster, Emulator(cluster.directory) as emulator:
         cluster.add_card(_CARD_BYTES)
         cluster.wait_active()
         # The systems are interleaved, because a machine's speed drifts.
