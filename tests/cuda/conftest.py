@@ -16,8 +16,9 @@ def null_gpu() -> None:
 
 
 @pytest.fixture
-def gateway(short_path: Path) -> Iterator[Path]:
+def gateway(short_path: Path, request: pytest.FixtureRequest) -> Iterator[Path]:
     """The socket of an `akv serve` with an empty cache."""
-    with start_akv("serve", "--dir", short_path / "akv", "--capacity", "4G") as server:
+    tier = ["--memory-tier=off"] if request.node.get_closest_marker("no_memory_tier") else []
+    with start_akv("serve", "--dir", short_path / "akv", "--capacity", "4G", *tier) as server:
         server.wait_line("Ready", START_TIMEOUT, after=START)
         yield short_path / "akv/gateway.sock"

@@ -71,14 +71,15 @@ def assert_all_bytes_were_staged(
 
 
 def assert_reads_were_local(server: NullGpuServer, gateway: Path) -> None:
-    """Check that the gateway read every loaded byte from the drive, if this host allows local reads."""
+    """Check that every loaded byte came from memory or from a local read, if this host allows local reads."""
     status_file = gateway.with_name("status.prom")
     if not re.search(r'_local_reads\{.*state="on"', status_file.read_text()):
         return
     loaded_bytes = server.metric("akv_load_bytes_total")
 
     def local_bytes() -> float:
-        return sum(map(float, re.findall(r"_local_read_bytes_total\{.*\} (\S+)", status_file.read_text())))
+        counter = r"(?m)^\w+_(?:local|memory)_read_bytes_total(?:\{.*\})? (\S+)"
+        return sum(map(float, re.findall(counter, status_file.read_text())))
 
     wait_until(lambda: local_bytes() >= loaded_bytes, "local reads of all bytes", _REPORT_TIMEOUT, [server])
 
@@ -162,6 +163,7 @@ def test_store_restart_restore_and_burst(
         ("kimi-k2-int4", 1, [], [2 * 576]),
     ],
 )
+@pytest.mark.no_memory_tier
 def test_every_cache_of_a_quantized_model_is_stored_once_and_restored(
     gateway: Path, tmp_path: Path, model: str, gpu_count: int, flags: list[str], layer_bytes: list[int]
 ) -> None:
