@@ -99,7 +99,7 @@ class Cards:
 
 
 class Gateway:
-    """A gateway that stores on its own cards, and reads from its memory, its own cards or else from peers.
+    """A simulated gateway. Stores go to the own cards. Reads try the memory tier, the own cards, then peers.
 
     Args:
         has_peers: If False, the gateway sees only the cards of its server.
@@ -144,7 +144,7 @@ class Gateway:
         self.cards.add_holder(hashes, self.own_holder(hashes[0]) or self.cards.choose(self.own))
 
     def start_read(self, keys: Sequence[bytes]) -> dict[Route, list[bytes]]:
-        """Record a use of the keys, and group those that are stored by the route from their source."""
+        """Record a use of the keys, and group the stored keys by the route that a read takes."""
         parts: dict[Route, list[bytes]] = {}
         for key in keys:
             if key in self.memory:

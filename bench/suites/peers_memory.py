@@ -28,7 +28,7 @@ _SIZES = (1 << 20, 10 << 20)
 _BATCHES = (1, 32)
 _SAMPLE_BYTES = 320 << 20
 _QUICK_SAMPLE_BYTES = 32 << 20
-# A sample is repeated if the tier lacked pages, because they were not ready or the kernel took them.
+# A sample is repeated if the tier's pages were not yet ready, or were reclaimed by the kernel.
 _ATTEMPTS = 8
 _NO_PAGES = (
     "akv's memory tier kept losing values; check that the tier is on, and that the host has idle memory"

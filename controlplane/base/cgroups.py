@@ -61,7 +61,7 @@ def _available_in(directory: Path, limit_files: Sequence[str], usage_file: str, 
     usage = int((directory / usage_file).read_text(encoding="ascii"))
     statistics = dict(line.split() for line in _read(directory / "memory.stat").splitlines())
     reclaimable = sum(int(statistics.get(prefix + name, 0)) for name in ("inactive_file", "active_file"))
-    # The kernel updates the statistics later than the usage, so they may exceed it.
+    # The kernel updates memory.stat later than the usage, so `reclaimable` may exceed `usage`.
     return max(limit - max(usage - reclaimable, 0), 0)
 
 

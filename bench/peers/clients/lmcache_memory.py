@@ -1,4 +1,4 @@
-"""LMCache's cache in host memory, which it calls L1, without the server in front of it."""
+"""LMCache's L1 cache in host memory, called directly instead of through LMCache's server."""
 
 from __future__ import annotations
 

@@ -4,7 +4,8 @@
 
 namespace akv::gateway {
 
-// The bytes need no check here. If the client changes them meanwhile, they fail verification when read.
+// The copy needs no check here. If the client changes its buffer meanwhile, a read of the copy fails
+// verification.
 void MemoryFill::capture(const kv::Envelope& first, std::span<const std::byte> value) {
   value_ = tier_.allocate(value.size());
   if (value_ == nullptr) return;

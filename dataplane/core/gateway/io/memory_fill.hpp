@@ -10,8 +10,9 @@
 
 namespace akv::gateway {
 
-// A fill first captures the bytes, and publishes them once they are known to be the key's value. Create it
-// before the card is read or written: a replacement or deletion of the key from then on cancels the fill.
+// capture() copies the bytes, and publish() adds the copy to the tier once the copy is known to be the key's
+// value. Create the fill before the card is read or written: a replacement or deletion of the key from then
+// on cancels the fill.
 class MemoryFill {
  public:
   MemoryFill(memory::Tier& tier, const kv::CardKey& key) : tier_(tier), claim_(tier, key) {}

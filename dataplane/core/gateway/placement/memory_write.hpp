@@ -11,10 +11,11 @@
 
 namespace akv::gateway {
 
-// Create the object before the request sends a command to a card, and call finish() when it has its results.
+// Create the object before the request sends a command to a card, and call finish() after the cards' replies.
 //
-// A request that may change a key's value invalidates the key at its start and at its end. After the reply,
-// the tier therefore cannot have the old value, not even from a slow GET that overlapped with the request.
+// A request that may change a key's value invalidates the key before and after the cards' commands. After
+// the reply, the tier therefore cannot have the old value, not even from a slow GET that overlapped with the
+// request.
 class MemoryWrite {
  public:
   MemoryWrite(Fanout& fanout, Request& request);

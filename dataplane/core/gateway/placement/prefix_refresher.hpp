@@ -1,4 +1,4 @@
-// Touches the blocks that are in use but are not read from their card, so that the card does not evict them
+// Keeps a card from evicting blocks that are in use but are not read from that card, by touching those blocks
 // (docs/design/eviction.md).
 #pragma once
 
