@@ -10,7 +10,7 @@ from akv_client import Client, connect
 
 from akv.cli.local.process import Process, wait_until
 from controlplane.base.programs import python_module
-from controlplane.base.server_paths import ServerPaths
+from controlplane.gateway.server_paths import ServerPaths
 
 # The option of a benchmark that measures drives or links, and whose reads must therefore reach a card.
 NO_MEMORY_TIER = "--memory-tier=off"

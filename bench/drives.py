@@ -14,7 +14,7 @@ from pathlib import Path
 
 from akv.cli.local import LocalCard, LocalCluster, LocalGateway
 from akv.cli.local.process import wait_until
-from bench.peers.install import run_command
+from bench.rivals.install import run_command
 
 # The gateway settings with which every hit is read from the cards.
 DRIVES_ONLY = {"memory_tier_size": 0}

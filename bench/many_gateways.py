@@ -31,9 +31,9 @@ from akv.cli.local.process import wait_until
 from akv.v1 import cache_pb2, cache_pb2_grpc, dataplane_pb2
 from controlplane.base.addresses import HostPort, parse_host_port
 from controlplane.base.tasks import take_event
+from controlplane.cluster.gateway.members import MemberSource
+from controlplane.cluster.gateway.reader import ClusterReader
 from controlplane.gateway.control import MIN_READ_INTERVAL
-from controlplane.gateway.members import MemberSource
-from controlplane.gateway.reader import ClusterReader
 from controlplane.gateway.reporter import GatewayReporter
 from controlplane.model.cards import Health
 from controlplane.model.debounce import PollLimits

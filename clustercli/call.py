@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
@@ -10,8 +10,7 @@ import grpc
 
 from akv.v1 import cluster_pb2_grpc
 from clustercli.target import Target
-
-HOST_METADATA = "awide-host"
+from controlplane.base.request_errors import HOST_METADATA
 
 EXIT_FAILED, EXIT_USAGE, EXIT_UNREACHABLE = 1, 2, 3
 
@@ -129,3 +128,13 @@ def _describe_connection_failure(target: Target, details: str) -> str:
             "systemctl), or pass --host, which is unix:DIR/server.sock for `akv serve --dir DIR`"
         )
     return f"cannot connect to {target}; start awide-cluster or `akv serve` there, or pass another --host"
+
+
+def require_utf8(arguments: Sequence[str], environment: Mapping[str, str]) -> None:
+    """Raise CallError for input that cannot be encoded in a protobuf string."""
+    variables = {name: value for name, value in environment.items() if name.startswith("CLUSTERCLI_")}
+    for source, word in [*(("the argument", word) for word in arguments), *variables.items()]:
+        try:
+            word.encode()
+        except UnicodeEncodeError:
+            raise CallError(f"{source} is not valid UTF-8: {word[:80]!a}", EXIT_USAGE) from None

@@ -13,8 +13,7 @@ from typing import Annotated, ClassVar
 
 import typer
 
-from akv.fleet.cli import group as fleet
-from clustercli.call import EXIT_USAGE, CallError
+from clustercli.call import CallError, require_utf8
 from clustercli.commands import (
     cards,
     cluster,
@@ -26,6 +25,7 @@ from clustercli.commands import (
     recovery,
     stats,
 )
+from clustercli.fleet import group as fleet
 from clustercli.groups import CommandGroup
 from clustercli.output import escape_controls
 from clustercli.session import Output, Session
@@ -127,16 +127,6 @@ def hoist_global_options(arguments: Sequence[str]) -> list[str]:
         else:
             rest.append(word)
     return front + rest
-
-
-def require_utf8(arguments: Sequence[str], environment: Mapping[str, str]) -> None:
-    """Raise CallError for input that cannot be encoded in a protobuf string."""
-    variables = {name: value for name, value in environment.items() if name.startswith("CLUSTERCLI_")}
-    for source, word in [*(("the argument", word) for word in arguments), *variables.items()]:
-        try:
-            word.encode()
-        except UnicodeEncodeError:
-            raise CallError(f"{source} is not valid UTF-8: {word[:80]!a}", EXIT_USAGE) from None
 
 
 def main() -> None:

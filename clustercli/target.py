@@ -8,9 +8,9 @@ from pathlib import Path
 import grpc
 
 from controlplane.base.addresses import AddressError, is_ip_address, is_loopback, parse_host_port, unix_target
-from controlplane.base.security.credentials import CredentialFiles, Credentials, CredentialsError
-from controlplane.base.security.tls_channel import TLS_OPTIONS, channel_credentials
-from controlplane.base.server_paths import SYSTEM_PATHS, default_paths, may_be_served
+from controlplane.gateway.server_paths import SYSTEM_PATHS, default_paths, may_be_served
+from controlplane.security.credentials import CredentialFiles, Credentials, CredentialsError
+from controlplane.security.tls_channel import TLS_OPTIONS, channel_credentials
 
 DEFAULT_PORT = 5000
 LOOPBACK = "127.0.0.1"

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Mapping
 
 from akv.v1 import cache_pb2
-from controlplane.base.fingerprints import MAX_PER_GATEWAY, MAX_PER_NAMESPACE, MODEL_PATTERN, PARTS_PATTERN
+from controlplane.model.fingerprints import MAX_PER_GATEWAY, MAX_PER_NAMESPACE, MODEL_PATTERN, PARTS_PATTERN
 
 _LINE = re.compile(f"({MODEL_PATTERN}) ({PARTS_PATTERN})".encode())
 

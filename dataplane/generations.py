@@ -15,8 +15,8 @@ from typing import NamedTuple
 from akv.v1 import cache_pb2, plan_pb2
 from controlplane.base.disk_errors import write_failure
 from controlplane.base.logging import LogRateLimiter, get_logger, repeat_field
-from controlplane.base.namespaces import Clear, ClearTable
 from controlplane.base.tasks import take_event
+from controlplane.model.namespace_names import Clear, ClearTable
 from dataplane._native import NamespaceTable
 from dataplane.saved_generations import (
     GENERATIONS_VERSION,

@@ -14,7 +14,7 @@ from pathlib import Path
 from controlplane.base.disk_errors import is_disk_error, write_failure
 from controlplane.base.files import write_atomically
 from controlplane.base.logging import get_logger
-from controlplane.base.server_paths import link_of_socket
+from controlplane.gateway.server_paths import link_of_socket
 
 log = get_logger("dataplane")
 

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import uvloop
 
-from controlplane.base.config.gateway import ConfigError
-from controlplane.base.config.gateway_checks import DATAPLANE_CHECKS
-from controlplane.base.config.gateway_program import exit_with, start_program
-from controlplane.base.config.reload import ConfigSource
 from controlplane.base.probes import ProbeAddressError
+from controlplane.gateway.config.checks import DATAPLANE_CHECKS
+from controlplane.gateway.config.program import exit_with, start_program
+from controlplane.gateway.config.reload import ConfigSource
+from controlplane.gateway.config.schema import ConfigError
 from dataplane._native import BACKENDS, ListenError
 from dataplane.host import HostSetupError, linked_socket
 from dataplane.memory_tier import MemoryTierSize

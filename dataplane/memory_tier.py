@@ -17,7 +17,7 @@ from typing import Literal
 
 from controlplane.base.cgroups import available_memory
 from controlplane.base.logging import get_logger
-from controlplane.base.throughput import MEMORY_TIER_SHARE
+from controlplane.gateway.throughput import MEMORY_TIER_SHARE
 
 log = get_logger("dataplane")
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from akv.v1 import plan_pb2
-from controlplane.base.nvme import MAX_CARD_LIMIT, is_nqn, is_serial, is_service_id, is_uuid
+from controlplane.model.nvme import MAX_CARD_LIMIT, is_nqn, is_serial, is_service_id, is_uuid
 from dataplane import _native
 
 LAYOUT_VERSION: Final = 1

@@ -14,18 +14,18 @@ import grpc
 
 from akv.v1 import cache_pb2, dataplane_pb2_grpc, plan_pb2
 from controlplane.base.addresses import unix_target
-from controlplane.base.config.gateway import ConfigError, GatewayConfig
-from controlplane.base.config.gateway_program import handle_signals
-from controlplane.base.config.namespace_secrets import load_namespace_secrets
-from controlplane.base.config.reload import ConfigSource
 from controlplane.base.logging import get_logger, log_start
-from controlplane.base.namespaces import MAX_PLAN_BYTES
-from controlplane.base.nvme import new_card_key
 from controlplane.base.output import drain_stderr
 from controlplane.base.probes import serve_probes
 from controlplane.base.tasks import until_first
-from controlplane.base.throughput import link_rates, usable_cores
 from controlplane.base.units import format_bytes
+from controlplane.gateway.config.namespace_secrets import load_namespace_secrets
+from controlplane.gateway.config.program import handle_signals
+from controlplane.gateway.config.reload import ConfigSource
+from controlplane.gateway.config.schema import ConfigError, GatewayConfig
+from controlplane.gateway.throughput import link_rates, usable_cores
+from controlplane.model.namespace_names import MAX_PLAN_BYTES
+from controlplane.model.nvme import new_card_key
 from dataplane._native import Dataplane, NamespacePolicy, capture_events, read_dhchap_secret, take_events
 from dataplane.generations import GenerationStore
 from dataplane.host import (

@@ -16,11 +16,11 @@ import psutil
 
 from akv.v1 import plan_pb2
 from controlplane.base.cgroups import cgroup_limit, memory_limit
-from controlplane.base.config.gateway import GatewayConfig
 from controlplane.base.logging import get_logger
-from controlplane.base.nvme import DEFAULT_CARD_LIMIT, MAX_CARD_LIMIT, QUEUE_MEMORY_BYTES
 from controlplane.base.resolver import source_address
 from controlplane.base.verbs import Verbs, adapter_problems, load_pyverbs
+from controlplane.gateway.config.schema import GatewayConfig
+from controlplane.model.nvme import DEFAULT_CARD_LIMIT, MAX_CARD_LIMIT, QUEUE_MEMORY_BYTES
 from dataplane._native import BACKENDS, load_rdma_libraries, read_dhchap_secret
 
 log = get_logger("dataplane")

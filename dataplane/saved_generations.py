@@ -14,7 +14,7 @@ from typing import Any
 from pydantic import BaseModel
 
 from controlplane.base.files import write_atomically
-from controlplane.base.namespaces import Clear
+from controlplane.model.namespace_names import Clear
 
 GENERATIONS_FILE = "namespace_generations"
 # Versions 1 and 2 have no field `version`. Version 1 keeps the times of its clears apart, in `cleared_at`.

@@ -9,10 +9,10 @@ from collections.abc import Callable
 import grpc
 
 from akv.v1 import cache_pb2, dataplane_pb2, dataplane_pb2_grpc, plan_pb2
-from controlplane.base.compatibility import refusal_between
 from controlplane.base.logging import LogRateLimiter, get_logger
-from controlplane.base.namespaces import Clear
 from controlplane.base.version import package_commit, package_version
+from controlplane.model.compatibility import refusal_between
+from controlplane.model.namespace_names import Clear
 from dataplane._native import (
     CARD_METRIC_HELP,
     COUNTER_NAMES,

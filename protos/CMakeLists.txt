@@ -1,7 +1,7 @@
-# Generates akv.v1 from protos/akv/v1 and the etcd subset that controlplane/store owns, into <build>/gen.
+# Generates akv.v1 from protos/akv/v1 and the etcd subset that controlplane/etcd owns, into <build>/gen.
 set(gen ${CMAKE_BINARY_DIR}/gen)
 file(GLOB akv_protos CONFIGURE_DEPENDS ${CMAKE_CURRENT_SOURCE_DIR}/akv/v1/*.proto)
-set(etcd_proto ${CMAKE_SOURCE_DIR}/controlplane/store/etcd.proto)
+set(etcd_proto ${CMAKE_SOURCE_DIR}/controlplane/etcd/etcd.proto)
 set(stamp ${CMAKE_CURRENT_BINARY_DIR}/protos.stamp)
 add_custom_command(
   OUTPUT ${stamp}

@@ -16,7 +16,7 @@ import pytest
 import structlog
 from hypothesis import HealthCheck, settings
 
-from akv.server.unattended import MANAGER_VARIABLES
+from controlplane.server.unattended import MANAGER_VARIABLES
 from tests.support.addresses import LoopbackNet
 from tests.support.backends import needs_spdk
 from tests.support.cpu_report import CpuReport

@@ -12,15 +12,15 @@ from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
 from pydantic_core import core_schema
 
 from akv.cli.commands.serve import serve
-from controlplane.base.config.gateway import (
+from controlplane.base.config.settings import Settings
+from controlplane.cluster.settings import ClusterSettings
+from controlplane.gateway.config.schema import (
     MAX_MEMORY_TIER_SIZE,
     MAX_WORKERS,
     MIN_MEMORY_TIER_SIZE,
     GatewayConfig,
 )
-from controlplane.base.config.settings import Settings
-from controlplane.base.namespaces import MAX_NAME_BYTES
-from controlplane.cluster.settings import ClusterSettings
+from controlplane.model.namespace_names import MAX_NAME_BYTES
 from tools.chart_engines import connector_schema
 
 _ROOT = Path(__file__).resolve().parents[1]

@@ -19,9 +19,9 @@ import akv_client
 from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 
-from akv.fleet.agent.settings import AgentConfig
-from controlplane.base.config.gateway import GatewayConfig
 from controlplane.cluster.settings import ClusterSettings
+from controlplane.fleet.agent.settings import AgentConfig
+from controlplane.gateway.config.schema import GatewayConfig
 from controlplane.gateway.metrics import STATS_HELP
 from tools.chart_engines import ENGINES_FILE, render_engines
 from tools.chart_schema import SCHEMA_FILE, render_schema

@@ -3,7 +3,7 @@
 Usage: protogen.py SOURCE_ROOT OUTPUT_DIR
 
 Everything generated is in the package `akv`: `akv.v1` from protos/akv/v1, and `akv.etcd` from the subset of
-etcd's API that controlplane/store owns. Only controlplane/store may import `akv.etcd`.
+etcd's API that controlplane/etcd owns. Only controlplane/etcd may import `akv.etcd`.
 """
 
 import importlib.util
@@ -47,7 +47,7 @@ def generate(root: Path, out: Path) -> int:
     outputs = [f"--python_out={out}", f"--grpc_python_out={out}"]
     if importlib.util.find_spec("mypy_protobuf") is not None:
         outputs += [f"--mypy_out=quiet:{out}", f"--mypy_grpc_out=quiet:{out}"]
-    sources = [f"-I{root / 'protos'}", f"-Iakv/etcd={root / 'controlplane/store'}", f"-I{include}"]
+    sources = [f"-I{root / 'protos'}", f"-Iakv/etcd={root / 'controlplane/etcd'}", f"-I{include}"]
     api_protos = [
         str(file.relative_to(root / "protos")) for file in sorted((root / "protos/akv/v1").glob("*.proto"))
     ]

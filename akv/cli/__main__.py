@@ -8,7 +8,7 @@ from controlplane.base.startup import startup_imports
 
 def start() -> None:
     if sys.argv[1:2] == ["serve"]:
-        # Keep these signals pending until `akv.server.signals` handles them.
+        # Keep these signals pending until `controlplane.server.signals` handles them.
         signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGINT, signal.SIGTERM, signal.SIGHUP))
     try:
         _run()

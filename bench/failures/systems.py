@@ -19,9 +19,9 @@ from akv.cli.local import LocalCluster
 from akv.cli.local.process import Process, wait_until
 from bench.failures.damage import Extent, file_extent, memory_extents
 from bench.failures.workload import NODE_BYTES, NODES, TURN_SECONDS, Outcome
-from bench.peers.install import Installation, run_command
-from bench.peers.systems import HOST, is_listening, wait_for_port
 from bench.results import REPO_ROOT, BenchmarkError, require
+from bench.rivals.install import Installation, run_command
+from bench.rivals.systems import HOST, is_listening, wait_for_port
 from bench.vllm.server import ENGINE_PYTHON
 from controlplane.base.programs import find_program, free_port
 

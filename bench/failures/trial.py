@@ -14,8 +14,8 @@ from pathlib import Path
 from akv.cli.local import LocalClusterError
 from bench.failures.faults import FAULTS, store_working_set
 from bench.failures.systems import SYSTEMS
-from bench.peers.install import Installation, run_command
 from bench.results import BenchmarkError
+from bench.rivals.install import Installation, run_command
 from controlplane.base.programs import ProgramNotFoundError
 
 # Options of unshare(1). All mounts and processes are removed when unshare exits, and no server is reachable

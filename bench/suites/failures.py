@@ -16,8 +16,8 @@ from bench.failures.faults import FAULTS
 from bench.failures.report import HANG, KILL, METADATA, ROLL, TITLES
 from bench.failures.trial import ISOLATE
 from bench.options import Options
-from bench.peers.install import Installation, install, run_command
 from bench.results import REPO_ROOT, Result, require
+from bench.rivals.install import Installation, install, run_command
 from bench.vllm.server import ENGINE_PYTHON
 from controlplane.base.programs import find_program, python_module
 

@@ -13,11 +13,11 @@ import psutil
 
 from bench.measure import cpu_seconds, format_size, shuffled
 from bench.options import Options
-from bench.peers.disk_caches import BACKGROUND_SECONDS, CACHES, DiskCache, Shape
-from bench.peers.install import install, pinned_packages
-from bench.peers.worker import INTACT, MISS, WRONG, new_keys
 from bench.read_paths import expect_drive_reads
 from bench.results import Result, markdown_table, require
+from bench.rivals.disk_caches import BACKGROUND_SECONDS, CACHES, DiskCache, Shape
+from bench.rivals.install import install, pinned_packages
+from bench.rivals.worker import INTACT, MISS, WRONG, new_keys
 
 RATE = "GB/s"
 CPU = "CPU s/GB"

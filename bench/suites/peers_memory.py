@@ -13,11 +13,11 @@ from pathlib import Path
 from bench.akv_server import NO_MEMORY_TIER
 from bench.measure import format_size, shuffled
 from bench.options import Options
-from bench.peers.install import install, pinned_packages
-from bench.peers.memory_caches import CACHES, LMCACHE, Akv, MemoryCache, Sample
-from bench.peers.systems import AKV, Launcher
-from bench.peers.worker import new_keys
 from bench.results import BenchmarkError, Result
+from bench.rivals.install import install, pinned_packages
+from bench.rivals.memory_caches import CACHES, LMCACHE, Akv, MemoryCache, Sample
+from bench.rivals.systems import AKV, Launcher
+from bench.rivals.worker import new_keys
 
 HIT_RATE = "hits, GB/s"
 HIT_CPU = "hits, CPU s/GB"

@@ -16,8 +16,8 @@ from typing import Any
 from rich.progress import MofNCompleteColumn, Progress
 
 from akv.cli.local.process import Process, wait_until
-from bench.peers.install import engine_python, run_command
 from bench.results import REPO_ROOT, require
+from bench.rivals.install import engine_python, run_command
 from bench.vllm.ports import HOST, server_port
 from bench.vllm.server import VllmServer
 

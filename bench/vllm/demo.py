@@ -12,7 +12,7 @@ from pathlib import Path
 from akv.cli.local.process import LocalClusterError, wait_until
 from bench.results import REPO_ROOT
 from bench.vllm.server import SMOLLM2, Completion, VllmServer
-from controlplane.base.server_paths import ServerPaths, may_be_served
+from controlplane.gateway.server_paths import ServerPaths, may_be_served
 
 _LOG_DIR = REPO_ROOT / "build/engines/demo"
 _VERIFY_TIMEOUT = 1800

@@ -12,7 +12,7 @@ from clustercli.output import to_document
 from clustercli.render import cache as render_cache
 from clustercli.render import cluster as render_cluster
 from clustercli.session import WRITE_SECONDS, Watch, WatchEvery, WatchFlag, session_of
-from controlplane.base.nvme import DEFAULT_CARD_LIMIT, MAX_CARD_LIMIT
+from controlplane.model.nvme import DEFAULT_CARD_LIMIT, MAX_CARD_LIMIT
 
 
 def register(app: typer.Typer) -> None:

@@ -15,14 +15,15 @@ from clustercli.groups import new_group
 from clustercli.output import to_document
 from clustercli.render.common import new_table
 from clustercli.session import Session, session_of
-from controlplane.base.security.credentials import (
+from controlplane.base.trusted_paths import make_trusted_directory
+from controlplane.security.credentials import (
     CredentialFiles,
     Credentials,
     CredentialsError,
     replace_certificate,
     write_credentials,
 )
-from controlplane.base.security.pki import (
+from controlplane.security.pki import (
     Identity,
     PkiError,
     Role,
@@ -31,7 +32,6 @@ from controlplane.base.security.pki import (
     make_request,
     new_key,
 )
-from controlplane.base.trusted_paths import make_trusted_directory
 
 app = new_group("Certificates of the cluster's CA (AWC_SECURITY=mtls).")
 ISSUED_ROLES = (Role.ADMIN, Role.GATEWAY, Role.AGENT)

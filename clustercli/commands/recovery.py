@@ -14,9 +14,9 @@ from clustercli.call import EXIT_FAILED, CallError, connect
 from clustercli.output import to_document
 from clustercli.render.common import time_text
 from clustercli.session import Session, Yes, confirm, session_of
-from controlplane.base.backup_archive import ArchiveError, read_chunks, verify_archive
 from controlplane.base.files import replace_durably
 from controlplane.base.trusted_paths import require_trusted
+from controlplane.cluster.recovery.archive import ArchiveError, read_chunks, verify_archive
 
 RECOVERY_SECONDS = 300.0
 _IDLE_NAMESPACES = "Only namespaces with a client on a running gateway keep their blocks."

@@ -11,8 +11,8 @@ from rich.table import Table
 from akv.v1 import cache_pb2, cluster_pb2
 from clustercli.output import to_document
 from clustercli.render.common import new_table, version_text
-from controlplane.base.misses import MISS_REASONS
 from controlplane.base.units import format_bytes
+from controlplane.model.misses import MISS_REASONS
 
 Document = dict[str, Any]
 

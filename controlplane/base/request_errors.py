@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import grpc
 
+# The key of the trailing metadata that names the host that returned an error.
+HOST_METADATA = "awide-host"
+
 
 class RequestError(Exception):
     """A request failed. The message is sent to the caller and should name the cause and the fix."""

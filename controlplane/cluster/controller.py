@@ -22,9 +22,9 @@ from controlplane.cluster.events import EventSink
 from controlplane.cluster.executor import ACTION_ERRORS, Executor
 from controlplane.cluster.membership.local import LocalMember
 from controlplane.cluster.settings import ClusterSettings
+from controlplane.etcd.election import ElectionState
 from controlplane.model.alarms import Alarm
 from controlplane.model.cards import ClusterSnapshot
-from controlplane.store.election import ElectionState
 
 log = get_logger("controller")
 

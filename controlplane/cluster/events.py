@@ -16,10 +16,10 @@ from typing import Protocol
 from controlplane.base.logging import get_logger
 from controlplane.base.request_errors import RequestError
 from controlplane.cluster.periodic import ChangeDetector
+from controlplane.etcd.client import EtcdClient
+from controlplane.etcd.errors import StoreError
+from controlplane.etcd.events import append_events
 from controlplane.model.events import EventDeduplicator, EventDetails, EventKind
-from controlplane.store.client import EtcdClient
-from controlplane.store.errors import StoreError
-from controlplane.store.events import append_events
 
 QUEUE_LENGTH = 128
 BATCH = 32

@@ -13,8 +13,6 @@ from controlplane.base.backoff import Backoff
 from controlplane.base.files import replace_durably
 from controlplane.base.logging import get_logger
 from controlplane.base.request_errors import RequestError
-from controlplane.base.security.credentials import CredentialsError
-from controlplane.base.security.http_tls import HttpTls
 from controlplane.base.version import package_commit, package_version
 from controlplane.cluster.cards.discovery import CardDiscovery
 from controlplane.cluster.decision import actions
@@ -43,15 +41,17 @@ from controlplane.cluster.monitoring.scrape_config import ScrapeConfigWriter
 from controlplane.cluster.security.host_credentials import HostCredentials
 from controlplane.cluster.security.issuer import Issuer
 from controlplane.cluster.settings import ClusterSettings
+from controlplane.etcd.codec import RecordError
+from controlplane.etcd.election import Leadership, LeadershipLost, campaign
+from controlplane.etcd.errors import StoreError
+from controlplane.etcd.host_reports import HostReport, write_report
+from controlplane.etcd.lease import Lease
+from controlplane.etcd.membership import Member
+from controlplane.etcd.membership_records import clear_join
 from controlplane.model.alarms import Alarm
 from controlplane.model.versions import Version
-from controlplane.store.codec import RecordError
-from controlplane.store.election import Leadership, LeadershipLost, campaign
-from controlplane.store.errors import StoreError
-from controlplane.store.host_reports import HostReport, write_report
-from controlplane.store.lease import Lease
-from controlplane.store.membership import Member
-from controlplane.store.membership_records import clear_join
+from controlplane.security.credentials import CredentialsError
+from controlplane.security.http_tls import HttpTls
 
 # TTL of the leader's lease, which is renewed after a third of the TTL. The remaining two thirds must cover
 # CHANGE_LEASE_SECONDS.

@@ -13,14 +13,9 @@ from typing import Protocol
 
 import grpc
 
-from controlplane.base.card_cli import CardCli
 from controlplane.base.files import check_trusted, try_lock
-from controlplane.base.kubernetes import KubernetesApi
 from controlplane.base.logging import get_logger
 from controlplane.base.probes import serve_probes
-from controlplane.base.security.credentials import CredentialFiles
-from controlplane.base.security.exporter_tls import scraper_tls
-from controlplane.base.security.http_tls import HttpTls
 from controlplane.base.tasks import until_first
 from controlplane.cluster.api.cache_service import CacheServicer
 from controlplane.cluster.api.gateway_reports import GatewayReports
@@ -34,7 +29,6 @@ from controlplane.cluster.cards.admin import CardsAdmin
 from controlplane.cluster.cards.discovery import CardDiscovery
 from controlplane.cluster.cards.serial_check import SerialChecker
 from controlplane.cluster.cards.usage import CardUsageReader
-from controlplane.cluster.cards.wear import WearMonitor
 from controlplane.cluster.controller import Controller
 from controlplane.cluster.doctor.peer_checks import run_preflight
 from controlplane.cluster.doctor.runner import HostDoctor
@@ -46,6 +40,7 @@ from controlplane.cluster.etcd.runner import EtcdRunner, ProcessRunner, check_lo
 from controlplane.cluster.events import EventLog
 from controlplane.cluster.executor import Executor
 from controlplane.cluster.health.updater import HealthUpdater
+from controlplane.cluster.kubernetes.api import KubernetesApi
 from controlplane.cluster.kubernetes.gateways import GatewaySecrets
 from controlplane.cluster.kubernetes.pod import StoragePod
 from controlplane.cluster.membership.admin import HostsAdmin
@@ -62,9 +57,14 @@ from controlplane.cluster.security.host_credentials import HostCredentials
 from controlplane.cluster.security.issuer import Issuer
 from controlplane.cluster.security.revocations import Revocations
 from controlplane.cluster.settings import DOCKER, MTLS, ClusterSettings
+from controlplane.etcd.election import ElectionState
+from controlplane.health.card_cli import CardCli
+from controlplane.health.wear import WearMonitor
 from controlplane.model.alarms import Alarm
 from controlplane.model.events import RecordEvent
-from controlplane.store.election import ElectionState
+from controlplane.security.credentials import CredentialFiles
+from controlplane.security.exporter_tls import scraper_tls
+from controlplane.security.http_tls import HttpTls
 
 LOCK_FILE = "lock"
 

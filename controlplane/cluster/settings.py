@@ -13,7 +13,14 @@ from typing import Annotated, Any, Literal
 from pydantic import BeforeValidator, Field
 from pydantic_settings import SettingsConfigDict
 
-from controlplane.base.addresses import AddressError, HostPort, is_ip_address, is_loopback, parse_host_port
+from controlplane.base.addresses import (
+    AddressError,
+    HostPort,
+    canonical_address,
+    is_ip_address,
+    is_loopback,
+    parse_host_port,
+)
 from controlplane.base.config.env_file import read_env_file
 from controlplane.base.config.errors import ConfigError
 from controlplane.base.config.fields import (
@@ -26,9 +33,10 @@ from controlplane.base.config.fields import (
     socket_path,
 )
 from controlplane.base.config.settings import Settings
-from controlplane.base.identify import CardIdentifier
-from controlplane.base.nvme import DEFAULT_CARD_LIMIT, DEFAULT_DWPD, MAX_CARD_LIMIT, MAX_DWPD, MIN_DWPD
-from controlplane.base.security.pki import CERTIFICATE_DAYS, MAX_DAYS, PkiError, checked_name
+from controlplane.base.trusted_paths import require_trusted
+from controlplane.health.identify import CardIdentifier
+from controlplane.model.nvme import DEFAULT_CARD_LIMIT, DEFAULT_DWPD, MAX_CARD_LIMIT, MAX_DWPD, MIN_DWPD
+from controlplane.security.pki import CERTIFICATE_DAYS, MAX_DAYS, PkiError, checked_name
 
 DAY_SECONDS = 86400
 DEFAULT_ADDRESS = "127.0.0.1"
@@ -408,6 +416,27 @@ def read_settings_files(config_dir: Path) -> dict[str, str]:
     for name in FILES:
         values |= _without_empty(read_env_file(config_dir / name))
     return values
+
+
+def read_card_settings(config_dir: Path) -> tuple[str, Path]:
+    """Return the IP address and the DH-HMAC-CHAP secret file with which this host's cards serve the cluster.
+
+    Environment variables override the files, as they do for the cluster service. Other keys are not
+    validated, so that an unrelated mistake cannot prevent the cards from starting.
+
+    Raises:
+        ConfigError: A file is unreadable, or the address or the secret is missing.
+        OSError: Another user controls the directory.
+    """
+    values = read_settings_files(require_trusted(config_dir)) | _without_empty(os.environ)
+    origin = str(config_dir / "*.env")
+    if "AWC_DHCHAP_SECRET_FILE" not in values:
+        raise ConfigError(origin, ["AWC_DHCHAP_SECRET_FILE: is missing; name the secret of the cards"])
+    address = values.get("AWC_LISTEN_ADDRESS") or values.get("AWC_ADDRESS", DEFAULT_ADDRESS)
+    try:
+        return canonical_address(address), Path(values["AWC_DHCHAP_SECRET_FILE"])
+    except AddressError as error:
+        raise ConfigError(origin, [f"{error}; correct AWC_ADDRESS or AWC_LISTEN_ADDRESS"]) from None
 
 
 def _without_empty(values: Mapping[str, str]) -> dict[str, str]:

@@ -16,9 +16,9 @@ import typer
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.exposition import generate_latest
 
-from controlplane.base.card_cli import CardCli, CardCliError, ListedCard
 from controlplane.base.logging import configure_logging, get_logger, log_start
 from controlplane.exporters.serving import InsecureOption, TlsOption, listen_address, run_exporter
+from controlplane.health.card_cli import CardCli, CardCliError, ListedCard
 
 SERVICE = "akv-card-exporter"
 DEFAULT_PORT = 7891

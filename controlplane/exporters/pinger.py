@@ -24,9 +24,15 @@ from icmplib import (
 from controlplane.base.backoff import Clock
 from controlplane.base.files import NotReadableError, read_bounded
 from controlplane.base.logging import get_logger
-from controlplane.base.ping_targets import MAX_BYTES, PingTarget, PingTargets, PingTargetsError, parse_targets
 from controlplane.base.resolver import ResolveError, resolve
 from controlplane.base.tasks import wait_for_event
+from controlplane.exporters.ping_targets import (
+    MAX_BYTES,
+    PingTarget,
+    PingTargets,
+    PingTargetsError,
+    parse_targets,
+)
 
 NO_SOCKET = (
     "this process may open neither raw nor datagram ICMP sockets: give it the capability CAP_NET_RAW "

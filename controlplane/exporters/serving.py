@@ -18,10 +18,10 @@ from controlplane.base.addresses import AddressError, HostPort, is_loopback, par
 from controlplane.base.http.messages import Handler, Request, Response, route
 from controlplane.base.http.server import serve_http
 from controlplane.base.logging import get_logger
-from controlplane.base.security.credentials import CredentialFiles, CredentialsError
-from controlplane.base.security.exporter_tls import exporter_tls
-from controlplane.base.security.http_tls import HttpTls
 from controlplane.base.tasks import wait_for_event
+from controlplane.security.credentials import CredentialFiles, CredentialsError
+from controlplane.security.exporter_tls import exporter_tls
+from controlplane.security.http_tls import HttpTls
 
 Render = Callable[[], Awaitable[bytes]]
 # A task that runs alongside the server and returns once the event is set.

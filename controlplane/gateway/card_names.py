@@ -9,9 +9,9 @@ from dataclasses import replace
 from controlplane.base.addresses import is_ip_address
 from controlplane.base.backoff import Deadline
 from controlplane.base.logging import get_logger
-from controlplane.base.nvme import CardPath
 from controlplane.base.resolver import ResolveError, resolve
 from controlplane.base.tasks import take_event
+from controlplane.model.nvme import CardPath
 from controlplane.model.plan import GatewayPlan, PlannedCard, UnroutableReason
 
 # The names of disconnected cards are resolved every RETRY_SECONDS, and all names every REFRESH_SECONDS.

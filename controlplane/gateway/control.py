@@ -11,33 +11,33 @@ from pathlib import Path
 
 from akv.v1 import dataplane_pb2
 from controlplane.base.backoff import Backoff
-from controlplane.base.config.gateway import ConfigError, GatewayConfig, StorageDevice
-from controlplane.base.config.gateway_checks import CONTROL_CHECKS, check_machine, check_validity
-from controlplane.base.config.reload import ConfigSource
-from controlplane.base.kubernetes import KubernetesApi
 from controlplane.base.logging import get_logger, log_start
-from controlplane.base.nvme import CardPath
 from controlplane.base.probes import Watchdog, serve_probes
-from controlplane.base.security.tls import ReloadingCredentials
 from controlplane.base.tasks import until_first, wait_for_event
+from controlplane.cluster.gateway.clears import relay_clears
+from controlplane.cluster.gateway.cluster_secret import ClusterSecret
+from controlplane.cluster.gateway.members import MAX_MEMBERS, MemberSource
+from controlplane.cluster.gateway.reader import ClusterReader
+from controlplane.cluster.kubernetes.api import KubernetesApi
+from controlplane.etcd.snapshot import SnapshotPoller
 from controlplane.gateway.card_names import CardResolver
-from controlplane.gateway.clears import relay_clears
-from controlplane.gateway.cluster_secret import ClusterSecret
+from controlplane.gateway.config.checks import CONTROL_CHECKS, check_machine, check_validity
+from controlplane.gateway.config.reload import ConfigSource
+from controlplane.gateway.config.schema import ConfigError, GatewayConfig, StorageDevice
 from controlplane.gateway.dataplane import CALL_SECONDS, DataplaneClient, DataplaneError
-from controlplane.gateway.members import MAX_MEMBERS, MemberSource
 from controlplane.gateway.metrics import GatewayStatus
 from controlplane.gateway.pusher import PlanPusher
-from controlplane.gateway.reader import ClusterReader
 from controlplane.gateway.reporter import GatewayReporter
 from controlplane.gateway.saved_plan import SavedPlan
 from controlplane.gateway.state import StateDir, StateError
 from controlplane.gateway.status import IDLE_SECONDS, StatusWriter
 from controlplane.model.cards import RegistryEntry
 from controlplane.model.debounce import PollLimits
+from controlplane.model.nvme import CardPath
 from controlplane.model.plan import FIXED_LIST, Event, GatewayPlan, fixed_plan
 from controlplane.model.view import Decision, GatewayView
-from controlplane.renewal import CertificateRenewer
-from controlplane.store.snapshot import SnapshotPoller
+from controlplane.security.renewal import CertificateRenewer
+from controlplane.security.tls import ReloadingCredentials
 
 log = get_logger("gateway")
 

@@ -8,10 +8,10 @@ import grpc
 
 from akv.v1 import cache_pb2, dataplane_pb2, dataplane_pb2_grpc, plan_pb2
 from controlplane.base.addresses import unix_target
-from controlplane.base.namespaces import MAX_PLAN_BYTES, Clear, ClearTable
-from controlplane.base.nvme import CardPath
 from controlplane.base.version import package_version
 from controlplane.model.generations import GenerationTable
+from controlplane.model.namespace_names import MAX_PLAN_BYTES, Clear, ClearTable
+from controlplane.model.nvme import CardPath
 from controlplane.model.plan import GatewayPlan, PlannedCard, UnroutableReason
 
 CALL_SECONDS = 2.0

@@ -10,8 +10,8 @@ from prometheus_client import generate_latest
 from prometheus_client.core import HistogramMetricFamily, Metric
 
 from akv.v1 import dataplane_pb2
-from controlplane.base.misses import MISS_REASONS
 from controlplane.base.version import package_version
+from controlplane.model.misses import MISS_REASONS
 from controlplane.model.plan import GatewayPlan
 
 PREFIX = "xkv_gateway_"

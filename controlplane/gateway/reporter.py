@@ -12,13 +12,13 @@ import grpc
 
 from akv.v1 import cache_pb2, cache_pb2_grpc, dataplane_pb2
 from controlplane.base.backoff import Backoff
-from controlplane.base.compatibility import refusal_between
 from controlplane.base.logging import get_logger
 from controlplane.base.tasks import take_event
 from controlplane.base.version import package_commit, package_version
-from controlplane.gateway.members import MembersError, MemberSource
+from controlplane.cluster.gateway.members import MembersError, MemberSource
 from controlplane.gateway.traffic import IdleDetector, Reading, SaturationDetector, TrafficSampler
 from controlplane.model.alarms import CONNECTION_LIMIT, INCOMPATIBLE_VERSION, SATURATED, SLOW
+from controlplane.model.compatibility import refusal_between
 from controlplane.model.namespaces import MAX_UNENCRYPTED_PATHS, REPORT_SECONDS
 from controlplane.model.plan import GatewayPlan
 from controlplane.model.versions import MAX_REFUSAL_CHARS, MAX_REFUSALS

@@ -12,8 +12,8 @@ from controlplane.base.backoff import Backoff
 from controlplane.base.disk_errors import write_failure
 from controlplane.base.files import read_bounded, write_atomically
 from controlplane.base.logging import get_logger
-from controlplane.base.namespaces import MAX_PLAN_BYTES
 from controlplane.gateway.dataplane import plan_from_message, plan_to_message
+from controlplane.model.namespace_names import MAX_PLAN_BYTES
 from controlplane.model.plan import GatewayPlan
 from controlplane.model.slots import LAYOUT_VERSION
 

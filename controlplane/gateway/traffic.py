@@ -6,7 +6,7 @@ import secrets
 from collections.abc import Sequence
 
 from akv.v1 import cache_pb2, dataplane_pb2
-from controlplane.base.misses import MISS_REASONS
+from controlplane.model.misses import MISS_REASONS
 from controlplane.model.namespaces import REPORT_TTL_SECONDS
 
 # An unacknowledged sample is discarded at this age. The leader detects a duplicate sample only until the

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Literal
 
-from controlplane.base.nvme import DriveWarning
+from controlplane.model.nvme import DriveWarning
 
 Severity = Literal["critical", "warning"]
 

@@ -10,8 +10,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Literal
 
-from controlplane.base.nvme import CardPath
 from controlplane.model.cards import CardRecord
+from controlplane.model.nvme import CardPath
 
 CheckState = Literal["checked", "unchecked", "mismatch", "duplicate"]
 

@@ -8,8 +8,8 @@ from typing import Annotated, Literal
 
 from pydantic import Field, FiniteFloat, PlainSerializer, PlainValidator
 
-from controlplane.base.nvme import DEFAULT_CARD_LIMIT, MAX_CARD_LIMIT, CardPath, NamespaceUuid, Nqn, Serial
 from controlplane.model.generations import DefaultGenerations, GenerationTable, NamespaceRecord
+from controlplane.model.nvme import DEFAULT_CARD_LIMIT, MAX_CARD_LIMIT, CardPath, NamespaceUuid, Nqn, Serial
 
 MAX_DRAIN_SECONDS = 3600
 

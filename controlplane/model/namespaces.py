@@ -7,9 +7,9 @@ from typing import Annotated
 
 from pydantic import AfterValidator, Field
 
-from controlplane.base.fingerprints import MAX_PER_GATEWAY, Announcement
-from controlplane.base.namespaces import check_namespace_name
-from controlplane.base.nvme import MAX_CARD_LIMIT
+from controlplane.model.fingerprints import MAX_PER_GATEWAY, Announcement
+from controlplane.model.namespace_names import check_namespace_name
+from controlplane.model.nvme import MAX_CARD_LIMIT
 from controlplane.model.versions import GatewayVersions
 
 # A gateway repeats its report at this interval, and the report expires after REPORT_TTL_SECONDS.

@@ -6,9 +6,9 @@ from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from controlplane.base.nvme import CardPath
 from controlplane.model.cards import CardRecord, ClusterSnapshot, Health, RegistryEntry
 from controlplane.model.debounce import Observation
+from controlplane.model.nvme import CardPath
 
 # Host and device name (xdpN).
 Location = tuple[str, str]

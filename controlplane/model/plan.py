@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Literal
 
-from controlplane.base.nvme import CardPath
 from controlplane.model.cards import RegistryEntry
 from controlplane.model.generations import GenerationTable
+from controlplane.model.nvme import CardPath
 from controlplane.model.slots import LAYOUT_VERSION, SlotPlan, fingerprint, match_slots, moved_slots
 
 # Placeholder for the cluster UUID when the cards come from `storage_devices` in gateway.yaml.

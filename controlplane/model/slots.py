@@ -17,8 +17,8 @@ from functools import lru_cache, partial
 from hashlib import blake2b
 from typing import Final
 
-from controlplane.base.nvme import DEFAULT_CARD_LIMIT, MAX_CARD_LIMIT
 from controlplane.model.cards import RegistryEntry
+from controlplane.model.nvme import DEFAULT_CARD_LIMIT, MAX_CARD_LIMIT
 
 LAYOUT_VERSION: Final = 1
 

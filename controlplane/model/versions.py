@@ -8,9 +8,9 @@ from typing import Annotated, NamedTuple
 
 from pydantic import AfterValidator, Field
 
-from controlplane.base.compatibility import refusal_between, release_number
 from controlplane.base.text import printable
 from controlplane.model.alarms import INCOMPATIBLE_VERSION, Alarm
+from controlplane.model.compatibility import refusal_between, release_number
 
 MAX_REFUSALS = 16
 MAX_REFUSAL_CHARS = 512

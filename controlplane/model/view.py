@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from controlplane.base.nvme import MAX_CARD_LIMIT, is_uuid
 from controlplane.model.cards import ClusterSnapshot, RegistryEntry
 from controlplane.model.debounce import (
     CardState,
@@ -18,6 +17,7 @@ from controlplane.model.debounce import (
     next_state,
 )
 from controlplane.model.generations import GenerationTable, provisional_table
+from controlplane.model.nvme import MAX_CARD_LIMIT, is_uuid
 from controlplane.model.observations import ActiveRecord, SnapshotIndex
 from controlplane.model.plan import Event, GatewayPlan, PlannedCard, plan_events
 from controlplane.model.slots import moved_slots, plan_slots

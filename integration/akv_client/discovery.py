@@ -25,7 +25,7 @@ def default_sockets() -> list[str]:
 def moved_socket(path: str) -> str | None:
     """Return the socket that replaces `path`, if the server's disk was too full for it.
 
-    This repeats `ServerPaths.spare` of `controlplane.base.server_paths`.
+    This repeats `ServerPaths.spare` of `controlplane.gateway.server_paths`.
     """
     directory, name = os.path.split(path)
     with suppress(OSError):
@@ -39,7 +39,7 @@ def moved_socket(path: str) -> str | None:
 
 
 def _user_directory() -> str:
-    """Repeat `user_paths` of `controlplane.base.server_paths`, which engines cannot import."""
+    """Repeat `user_paths` of `controlplane.gateway.server_paths`, which engines cannot import."""
     home = os.path.expanduser("~")
     cache = os.environ.get("XDG_CACHE_HOME") or os.path.join("/" if home == "~" else home, ".cache")
     host = socket.gethostname()

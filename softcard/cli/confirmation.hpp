@@ -36,7 +36,7 @@ void require_confirmation(const CardFileSpec& spec, std::span<const Loss> losses
 [[nodiscard]] ServeOptions previous_layout(ServeOptions options, const Loss& loss);
 
 // Returns true if a service manager or a container runtime has started this process, and would restart it
-// after a refusal. akv/server/unattended.py has the same rule.
+// after a refusal. controlplane/server/unattended.py has the same rule.
 [[nodiscard]] bool is_unattended();
 
 }  // namespace akv::softcard

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.base.identify import resolve_command
-from controlplane.base.nvme import new_card_key
+from controlplane.health.identify import resolve_command
+from controlplane.model.nvme import new_card_key
 from tests.conformance.guest import Guest
 from tests.conformance.guest_image import make_initiator_image
 from tests.support.nvme_tcp import DELETE, EXIST, RETRIEVE, STORE

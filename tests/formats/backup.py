@@ -7,9 +7,9 @@ import tempfile
 import zipfile
 from pathlib import Path
 
-from controlplane.base.backup_archive import Manifest, write_archive
-from controlplane.base.security.credentials import CA_FILE
+from controlplane.cluster.recovery.archive import Manifest, write_archive
 from controlplane.cluster.security.host_credentials import CA_KEY_FILE
+from controlplane.security.credentials import CA_FILE
 from tests.formats.recording import Format, Recording, without_prose
 from tests.support.addresses import LoopbackNet
 from tests.support.cluster_hosts import cli_json, cluster_hosts
@@ -45,5 +45,5 @@ def _record(directory: Path) -> Recording:
 
 _VERSION = str(Manifest.model_fields["version"].default)
 FORMAT = Format(
-    "backup", _VERSION, "Manifest.version in controlplane/base/backup_archive.py", _record, _sample
+    "backup", _VERSION, "Manifest.version in controlplane/cluster/recovery/archive.py", _record, _sample
 )

@@ -6,7 +6,7 @@ import json
 from hashlib import blake2b
 from pathlib import Path
 
-from controlplane.base.namespaces import Clear
+from controlplane.model.namespace_names import Clear
 from dataplane.saved_generations import (
     GENERATIONS_VERSION,
     GenerationsFile,

@@ -10,17 +10,17 @@ from unittest import mock
 
 from pydantic import TypeAdapter
 
-from akv.server.account import HOST_FILE, VERSION_FILE
-from akv.server.drive_plan import CARD_FILE
-from akv.server.later_files import DIRECTORY_VERSION
-from akv.server.peers.discovery import ADDRESSES_FILE, MET_PEERS_FILE
-from akv.server.peers.joining import SERVED_CLUSTER_FILE
-from akv.server.saved_drives import DRIVES_FILE
 from controlplane.base.files import MARKER
-from controlplane.base.server_paths import SYSTEM_PATHS, user_cache, user_paths
 from controlplane.gateway.saved_plan import PLAN_FILE
+from controlplane.gateway.server_paths import SYSTEM_PATHS, user_cache, user_paths
 from controlplane.gateway.state import PIN_FILE
 from controlplane.model.wear import WearHistory
+from controlplane.server.account import HOST_FILE, VERSION_FILE
+from controlplane.server.drives.plan import CARD_FILE
+from controlplane.server.drives.saved import DRIVES_FILE
+from controlplane.server.later_files import DIRECTORY_VERSION
+from controlplane.server.peers.discovery import ADDRESSES_FILE, MET_PEERS_FILE
+from controlplane.server.peers.joining import SERVED_CLUSTER_FILE
 from dataplane.host import HOST_UUID_FILE
 from dataplane.saved_generations import GENERATIONS_FILE, LOCAL_CLEARS_FILE, WATERMARK_FILE, PeerGroup
 from tests.formats.recording import Format, Recording, without_prose
@@ -122,5 +122,9 @@ def _record(_: Path) -> Recording:
 
 
 FORMAT = Format(
-    "directory", str(DIRECTORY_VERSION), "DIRECTORY_VERSION in akv/server/later_files.py", _record, sample
+    "directory",
+    str(DIRECTORY_VERSION),
+    "DIRECTORY_VERSION in controlplane/server/later_files.py",
+    _record,
+    sample,
 )

@@ -6,8 +6,8 @@ from pathlib import Path
 
 from pydantic import TypeAdapter
 
-from akv.server.drive_plan import CardSpec, Drive
-from akv.server.saved_drives import DRIVES_FILE, DRIVES_VERSION, DriveList, save_drives
+from controlplane.server.drives.plan import CardSpec, Drive
+from controlplane.server.drives.saved import DRIVES_FILE, DRIVES_VERSION, DriveList, save_drives
 from tests.formats.recording import Format, Recording, without_prose
 
 _DEVICE = Drive(
@@ -29,4 +29,6 @@ def _record(directory: Path) -> Recording:
     return {"exact": {"file": (directory / DRIVES_FILE).read_text(encoding="utf-8"), "schema": schema}}
 
 
-FORMAT = Format("drives", str(DRIVES_VERSION), "DRIVES_VERSION in akv/server/saved_drives.py", _record)
+FORMAT = Format(
+    "drives", str(DRIVES_VERSION), "DRIVES_VERSION in controlplane/server/drives/saved.py", _record
+)

@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from controlplane import store
+from controlplane import etcd as store
 from controlplane.base.version import package_version
-from controlplane.store.codec import Codec
+from controlplane.etcd.codec import Codec
 from tests.formats.recording import Format, Recording, without_prose
 from tests.support.paths import REPO_ROOT
 
@@ -31,19 +31,19 @@ class _Sample:
 
 def _records() -> dict[str, Any]:
     """Return the JSON schema of every type that has a `Codec`, in whichever module that is."""
-    for file in (*REPO_ROOT.glob("controlplane/**/*.py"), *REPO_ROOT.glob("akv/fleet/**/*.py")):
+    for file in REPO_ROOT.glob("controlplane/**/*.py"):
         if "Codec" in file.read_text(encoding="utf-8"):
             importlib.import_module(".".join(file.relative_to(REPO_ROOT).with_suffix("").parts))
     records = {}
     for codec in (item for item in gc.get_objects() if type(item) is Codec):
-        if codec.record_type.__module__.startswith(("controlplane.", "akv.fleet.")):
+        if codec.record_type.__module__.startswith("controlplane."):
             records[codec.record_type.__name__] = without_prose(codec.json_schema())
     return dict(sorted(records.items()))
 
 
 def _key_parts() -> list[str]:
     """Return the bytes literals of the store. A new kind of key needs one, with or without a `Codec`."""
-    files = [*REPO_ROOT.glob("controlplane/store/**/*.py"), REPO_ROOT / "akv/fleet/leader/store.py"]
+    files = [*REPO_ROOT.glob("controlplane/etcd/**/*.py"), REPO_ROOT / "controlplane/fleet/leader/store.py"]
     trees = (ast.parse(file.read_bytes()) for file in files)
     constants = (node.value for tree in trees for node in ast.walk(tree) if isinstance(node, ast.Constant))
     return sorted({value.decode("latin-1") for value in constants if isinstance(value, bytes)})

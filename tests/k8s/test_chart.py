@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 import yaml
 
-from akv.server.settings import ANY_CARD, names_cards
-from controlplane.base.config.gateway import GatewayConfig
 from controlplane.base.config.strict_yaml import load_mapping
 from controlplane.cluster.settings import load_settings
+from controlplane.gateway.config.schema import GatewayConfig
+from controlplane.server.settings import ANY_CARD, names_cards
 from tests.support.k8s.commands import CommandError, run
 from tests.support.k8s.release import CHART, render
 from tests.support.paths import REPO_ROOT

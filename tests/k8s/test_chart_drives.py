@@ -7,9 +7,9 @@ import shutil
 from pathlib import Path
 from typing import Any
 
-from akv.server.drive_list import choose_cards
-from controlplane.base.nvme import new_card_key
 from controlplane.base.programs import find_program
+from controlplane.model.nvme import new_card_key
+from controlplane.server.drives.listing import choose_cards
 from tests.support.addresses import LoopbackNet
 from tests.support.k8s.release import render
 from tests.support.procs import Program, wait_until

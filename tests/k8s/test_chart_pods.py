@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 import yaml
 
-from akv.server.budget import Machine, plan_budget
-from controlplane.base.config.gateway import GatewayConfig
+from controlplane.gateway.config.schema import GatewayConfig
+from controlplane.server.budget import Machine, plan_budget
 from dataplane.resources import memory_budgets, memory_problems
 from tests.support.k8s.release import CHART, render
 

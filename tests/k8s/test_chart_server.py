@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 import yaml
 
-from akv.server.budget import Machine, plan_budget
-from akv.server.settings import SettingsSource
+from controlplane.server.budget import Machine, plan_budget
+from controlplane.server.settings import SettingsSource
 from tests.support.k8s.commands import CommandError
 from tests.support.k8s.release import render
 

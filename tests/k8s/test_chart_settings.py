@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import yaml
 
-from controlplane.base.config.gateway import ConfigError, GatewayConfig, load_gateway_config
+from controlplane.gateway.config.schema import ConfigError, GatewayConfig, load_gateway_config
 from tests.support.k8s.commands import CommandError, run
 from tests.support.k8s.release import CHART, render
 

@@ -17,9 +17,9 @@ import pytest
 import pytest_asyncio
 import structlog
 
-import akv.fleet.agent.main  # noqa: F401 - lets the host compile the agents' bytecode
-from akv.fleet.agent.discovery.sysfs import read_number
-from akv.fleet.leader.inventory.nodes import FleetTimeouts
+import controlplane.fleet.agent.main  # noqa: F401 - lets the host compile the agents' bytecode
+from controlplane.fleet.agent.discovery.sysfs import read_number
+from controlplane.fleet.leader.inventory.nodes import FleetTimeouts
 from tests.support.agents import agent_process
 from tests.support.cli import run_cli
 from tests.support.etcd import run_etcd

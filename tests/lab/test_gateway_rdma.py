@@ -15,7 +15,7 @@ from akv_client import Client, Status
 import dataplane.main  # noqa: F401  # so that tools/lab compiles its bytecode on the host
 from akv.cli.replay.replayer import Replayer, unlimited_cache_hits
 from akv.cli.replay.synthetic import load_prompts
-from controlplane.base.nvme import CardPath
+from controlplane.model.nvme import CardPath
 from tests.support import roce
 from tests.support.backends import needs_spdk
 from tests.support.blocks import KIB, MIB, count_hits, random_keys, region_buffers, store_blocks

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.base.card_cli import CardCli
-from controlplane.base.identify import CardIdentifier, IdentifyError
+from controlplane.health.card_cli import CardCli
+from controlplane.health.identify import CardIdentifier, IdentifyError
 from tests.support import roce
 from tests.support.paths import REPO_ROOT
 from tests.support.procs import Program, mark_logs, wait_until

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 import akv.cli.commands.serve  # noqa: F401  # so that tools/lab compiles its bytecode on the host
-from akv.server.card import CardHost
-from controlplane.base.nvme import CardPath
+from controlplane.model.nvme import CardPath
+from controlplane.server.card import CardHost
 from tests.support import roce
 from tests.support.akv_command import start_akv_as_nobody
 from tests.support.blocks import MIB, count_hits, store_blocks

@@ -1,6 +1,6 @@
 """A model of one etcd cluster: its membership rules, leases, alarm and akv's records.
 
-Replication is instantaneous within the quorum. tests/e2e/controlplane/store/test_membership_facts.py checks
+Replication is instantaneous within the quorum. tests/e2e/controlplane/etcd/test_membership_facts.py checks
 each rule against real etcd. Unlike etcd, the model lets a removal destroy the quorum, so that `decide` alone
 must prevent that.
 """
@@ -13,6 +13,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
 from controlplane.cluster.membership.view import ClusterView
+from controlplane.etcd.election import LeaderInfo
+from controlplane.etcd.host_reports import HostReport
+from controlplane.etcd.membership import Member
+from controlplane.etcd.membership_records import JoinRecord
 from controlplane.model.cards import (
     CardRecord,
     ClusterConfig,
@@ -21,10 +25,6 @@ from controlplane.model.cards import (
     HostRecord,
     RegistryEntry,
 )
-from controlplane.store.election import LeaderInfo
-from controlplane.store.host_reports import HostReport
-from controlplane.store.membership import Member
-from controlplane.store.membership_records import JoinRecord
 
 UUID = "00000000-0000-4000-8000-000000000001"
 QUOTA_BYTES = 1000

@@ -7,8 +7,6 @@ from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Any
 
-from controlplane.base.card_cli import ListedCard
-from controlplane.base.nvme import CardPath
 from controlplane.cluster.cards.discovery import plan_cards, to_record
 from controlplane.cluster.decision import actions, decide
 from controlplane.cluster.decision.observation import Disk, Failed, Observation, Outcome
@@ -21,11 +19,13 @@ from controlplane.cluster.health.updater import HealthInput, plan_health
 from controlplane.cluster.membership.planner import AddLearner, Promote
 from controlplane.cluster.membership.view import Admission, MemberState, Probe
 from controlplane.cluster.monitoring.metric_sources import HostSample, MetricsSnapshot
+from controlplane.etcd.host_reports import HostReport
+from controlplane.etcd.membership import Member, MemberStatus
+from controlplane.etcd.membership_records import JoinRecord
+from controlplane.health.card_cli import ListedCard
 from controlplane.model.cards import ClusterConfig, HostRecord, RegistryEntry
+from controlplane.model.nvme import CardPath
 from controlplane.model.versions import Version
-from controlplane.store.host_reports import HostReport
-from controlplane.store.membership import Member, MemberStatus
-from controlplane.store.membership_records import JoinRecord
 from tests.simulation.etcd_model import LEASE_SECONDS, LIVE_BYTES, QUOTA_BYTES, UUID, CallError, EtcdModel
 
 if TYPE_CHECKING:

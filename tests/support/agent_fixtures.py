@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from akv.fleet.agent.shards import probes
-from akv.fleet.agent.shards import shard as shard_module
+from controlplane.fleet.agent.shards import probes
+from controlplane.fleet.agent.shards import shard as shard_module
 from tests.support.shards import kill_shards
 
 

@@ -13,9 +13,9 @@ from typing import Any
 import grpc
 
 from akv.v1 import agent_pb2, agent_pb2_grpc
-from controlplane.base.security import tls
-from controlplane.base.security.credentials import CredentialFiles
-from controlplane.base.security.pki import Role
+from controlplane.security import tls
+from controlplane.security.credentials import CredentialFiles
+from controlplane.security.pki import Role
 from tests.support.pki import run_authority
 
 SECONDS = 60.0

@@ -10,11 +10,11 @@ from typing import Any
 
 import yaml
 
-from akv.fleet.agent.service import Agent
-from akv.fleet.agent.settings import AgentConfig
-from akv.fleet.agent.state import AgentState
-from controlplane.base.security.credentials import CredentialFiles
-from controlplane.base.security.pki import Role
+from controlplane.fleet.agent.service import Agent
+from controlplane.fleet.agent.settings import AgentConfig
+from controlplane.fleet.agent.state import AgentState
+from controlplane.security.credentials import CredentialFiles
+from controlplane.security.pki import Role
 from tests.support.pki import run_authority
 from tests.support.procs import Program, python_environment, python_module
 
@@ -67,5 +67,5 @@ def agent_process(
     path = write_config(
         folder, folder.name, hosts, cluster_security="insecure-loopback", heartbeat_ms=3000, **keys
     )
-    command = python_module("akv.fleet.agent", "--config", str(path))
+    command = python_module("controlplane.fleet.agent", "--config", str(path))
     return Program(command, name=folder.name, env=python_environment(environment))

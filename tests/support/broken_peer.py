@@ -13,12 +13,12 @@ import time
 from pathlib import Path
 from typing import Any
 
-from akv.server.peers.protocol import PEER_PORT, SIGNATURE_HEADER
-from akv.server.peers.secret import PeerSecret
 from controlplane.base.addresses import HostPort
 from controlplane.base.http.messages import Request, Response
 from controlplane.base.http.server import serve_http
 from controlplane.base.version import package_version
+from controlplane.server.peers.protocol import PEER_PORT, SIGNATURE_HEADER
+from controlplane.server.peers.secret import PeerSecret
 
 
 def answer_fields(**changes: Any) -> dict[str, Any]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 from dataclasses import dataclass, field, replace
 
-from controlplane.base.nvme import CardPath
+from controlplane.etcd import codec, schema
 from controlplane.model.cards import (
     CardRecord,
     ClusterConfig,
@@ -14,7 +14,7 @@ from controlplane.model.cards import (
     HostRecord,
     RegistryEntry,
 )
-from controlplane.store import codec, schema
+from controlplane.model.nvme import CardPath
 from tests.support.etcd import EtcdMember
 
 

@@ -14,9 +14,9 @@ import yaml
 from akv_client import Client, connect
 
 from akv.v1 import dataplane_pb2, dataplane_pb2_grpc
-from controlplane.base.nvme import CardPath
 from controlplane.gateway.dataplane import plan_to_message
 from controlplane.model.cards import RegistryEntry
+from controlplane.model.nvme import CardPath
 from controlplane.model.plan import GatewayPlan, PlannedCard, UnroutableReason
 from controlplane.model.slots import plan_slots
 from tests.support.addresses import LoopbackNet, free_port

@@ -14,7 +14,7 @@ import pytest
 from akv.cli.local import LocalCard, LocalCluster, LocalGateway, WaitTimeoutError
 from akv.v1.cache_pb2 import EngineAnnouncement
 from bench.vllm.server import Completion
-from controlplane.base.misses import LOOKUP_MISSES, MISS_REASONS
+from controlplane.model.misses import LOOKUP_MISSES, MISS_REASONS
 
 # A small tier, because every gateway spends CPU time on faulting in its pages.
 MEMORY_TIER = {"memory_tier_size": 64 << 20}

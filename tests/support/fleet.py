@@ -11,18 +11,18 @@ from typing import Any, Self
 
 import grpc
 
-from akv.fleet.leader.api.fleet_service import insecure_channel
-from akv.fleet.leader.inventory.nodes import FleetTimeouts
-from akv.fleet.leader.service import Fleet
-from akv.fleet.leader.term import LeaderTerm
 from akv.v1 import agent_pb2 as pb
 from akv.v1 import agent_pb2_grpc, fleet_pb2_grpc
-from controlplane.base.security import tls, tls_channel
-from controlplane.base.security.credentials import CredentialFiles
-from controlplane.base.security.pki import Role
-from controlplane.store.client import EtcdClient
-from controlplane.store.election import ElectionState, campaign
-from controlplane.store.lease import Lease
+from controlplane.etcd.client import EtcdClient
+from controlplane.etcd.election import ElectionState, campaign
+from controlplane.etcd.lease import Lease
+from controlplane.fleet.leader.api.fleet_service import insecure_channel
+from controlplane.fleet.leader.inventory.nodes import FleetTimeouts
+from controlplane.fleet.leader.service import Fleet
+from controlplane.fleet.leader.term import LeaderTerm
+from controlplane.security import tls, tls_channel
+from controlplane.security.credentials import CredentialFiles
+from controlplane.security.pki import Role
 from tests.support.etcd import EtcdCluster
 from tests.support.pki import TestAuthority, run_authority
 from tests.support.waiting import eventually

@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from akv.cli.local import LocalCluster
-from akv.fleet.agent.engines.environment import DesiredEngine, Environment
 from controlplane.base.files import claim_directory
+from controlplane.fleet.agent.engines.environment import DesiredEngine, Environment
 from tests.support.agents import agent_process
 from tests.support.cli import Outcome, cli, query
 from tests.support.procs import wait_until

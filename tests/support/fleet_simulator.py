@@ -9,13 +9,13 @@ import itertools
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 
-from akv.fleet.catalogue import Assignment, ModelSpec, Placement, Profile
-from akv.fleet.leader.scheduler.lifecycle import INACTIVE_PHASES, Phase
-from akv.fleet.leader.scheduler.node_exclusions import NodeExclusions
-from akv.fleet.leader.scheduler.placement import GpuView, NodeView
-from akv.fleet.leader.scheduler.planner import Plan, PlannerInput, plan
-from akv.fleet.leader.scheduler.shards import ShardTracker
 from akv.v1 import agent_pb2 as pb
+from controlplane.fleet.catalogue import Assignment, ModelSpec, Placement, Profile
+from controlplane.fleet.leader.scheduler.lifecycle import INACTIVE_PHASES, Phase
+from controlplane.fleet.leader.scheduler.node_exclusions import NodeExclusions
+from controlplane.fleet.leader.scheduler.placement import GpuView, NodeView
+from controlplane.fleet.leader.scheduler.planner import Plan, PlannerInput, plan
+from controlplane.fleet.leader.scheduler.shards import ShardTracker
 
 
 def profile(name: str = "p", **fields: object) -> Profile:

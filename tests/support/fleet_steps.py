@@ -8,10 +8,10 @@ from typing import Any
 import grpc
 import pytest
 
-from akv.fleet.leader.scheduler import lifecycle, reconciler
 from akv.v1 import agent_pb2 as pb
 from akv.v1 import fleet_pb2
-from controlplane.base.security.pki import Role
+from controlplane.fleet.leader.scheduler import lifecycle, reconciler
+from controlplane.security.pki import Role
 from tests.support.etcd import EtcdCluster
 from tests.support.fleet import SECONDS, FleetHost, RunningAgent, SimAgent
 from tests.support.waiting import eventually

@@ -15,7 +15,7 @@ from multiprocessing.connection import Connection, Listener, wait
 from pathlib import Path
 from typing import NoReturn
 
-from akv.fleet.agent.process_id import pidfd_open
+from controlplane.fleet.agent.process_id import pidfd_open
 
 _CLONE_NEWNS = 0x20000
 

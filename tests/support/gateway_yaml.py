@@ -7,7 +7,7 @@ from typing import Any
 
 import yaml
 
-from controlplane.base.config.gateway import GatewayConfig, load_gateway_config
+from controlplane.gateway.config.schema import GatewayConfig, load_gateway_config
 
 EXAMPLE_YAML = """\
 # gateway.yaml: cluster mode

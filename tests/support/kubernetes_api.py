@@ -7,7 +7,7 @@ import itertools
 from http import HTTPStatus
 from typing import Any
 
-from controlplane.base.kubernetes import KubernetesApi, KubernetesError
+from controlplane.cluster.kubernetes.api import KubernetesApi, KubernetesError
 
 
 class FakeKubernetes(KubernetesApi):

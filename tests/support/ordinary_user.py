@@ -10,7 +10,7 @@ from typing import IO
 
 import psutil
 
-from controlplane.base.server_paths import ServerPaths
+from controlplane.gateway.server_paths import ServerPaths
 from tests.support.akv_command import START_TIMEOUT
 from tests.support.other_user import BECOME_OTHER, give_away, open_to_others
 from tests.support.procs import START, Program, python_environment, python_module, wait_until
@@ -89,7 +89,7 @@ class User:
         ]
 
     def automatic_servers(self) -> list[psutil.Process]:
-        supervisors = self.processes("akv.server.automatic.supervisor")
+        supervisors = self.processes("controlplane.server.automatic.supervisor")
         return [process for process in self.processes("--automatic") if process not in supervisors]
 
     def wait_for_no_process(self) -> None:

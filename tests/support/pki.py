@@ -16,8 +16,8 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-from controlplane.base.security import pki
-from controlplane.base.security.credentials import CredentialFiles, write_credentials
+from controlplane.security import pki
+from controlplane.security.credentials import CredentialFiles, write_credentials
 
 
 @dataclass

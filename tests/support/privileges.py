@@ -13,7 +13,7 @@ CLUSTER_SECRETS = (
     "/var/lib/etcd",
     "/run/awide-cluster/admin.sock",
 )
-OPENER = "akv.server.opener"
+OPENER = "controlplane.server.drives.opener"
 # An exporter's user is allocated by systemd, and has the name of its unit.
 USERS = {
     "akv-serve": "akv-serve",

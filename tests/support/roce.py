@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from controlplane.base.nvme import CardPath
+from controlplane.model.nvme import CardPath
 from tests.support.procs import wait_until
 from tests.support.softcard import Card
 

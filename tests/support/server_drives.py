@@ -7,11 +7,11 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, closing
 from pathlib import Path
 
-from akv.server.card import Card, CardHost
-from akv.server.drive_access import LocalDrives, OpenDrives, Request
-from akv.server.drive_plan import CardSpec
-from controlplane.base.nvme import CardPath
 from controlplane.base.tasks import cancel_and_wait
+from controlplane.model.nvme import CardPath
+from controlplane.server.card import Card, CardHost
+from controlplane.server.drives.access import LocalDrives, OpenDrives, Request
+from controlplane.server.drives.plan import CardSpec
 from tests.support.akv_command import START_TIMEOUT
 
 POLL_SECONDS = 0.1

@@ -13,14 +13,14 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from akv.fleet.agent.files import DocumentError
-from akv.fleet.agent.logs import MAX_LINES, read_log
-from akv.fleet.agent.process_id import ProcessId, is_running
-from akv.fleet.agent.shards.probes import ProbeConfig
-from akv.fleet.agent.shards.shard import Shard, find_shim, kill_by_token
-from akv.fleet.agent.shards.spec import ShardSpec, validate_spec
-from akv.fleet.agent.shards.state import Phase, ShardDir
-from akv.fleet.agent.shards.supervisor import Supervisor
+from controlplane.fleet.agent.files import DocumentError
+from controlplane.fleet.agent.logs import MAX_LINES, read_log
+from controlplane.fleet.agent.process_id import ProcessId, is_running
+from controlplane.fleet.agent.shards.probes import ProbeConfig
+from controlplane.fleet.agent.shards.shard import Shard, find_shim, kill_by_token
+from controlplane.fleet.agent.shards.spec import ShardSpec, validate_spec
+from controlplane.fleet.agent.shards.state import Phase, ShardDir
+from controlplane.fleet.agent.shards.supervisor import Supervisor
 from tests.support.addresses import LoopbackNet, free_port
 from tests.support.procs import wait_until
 from tests.support.waiting import eventually

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 
-from controlplane.base.nvme import CardPath
 from controlplane.model.cards import (
     CardRecord,
     ClusterConfig,
@@ -16,6 +15,7 @@ from controlplane.model.cards import (
     RegistryEntry,
 )
 from controlplane.model.debounce import PollLimits
+from controlplane.model.nvme import CardPath
 from controlplane.model.plan import GatewayPlan, PlannedCard
 from controlplane.model.view import Decision, GatewayView
 

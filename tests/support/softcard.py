@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from controlplane.base.nvme import new_card_key
+from controlplane.model.nvme import new_card_key
 from tests.support.nvme_tcp import Host
 from tests.support.nvme_wire import Options
 from tests.support.paths import REPO_ROOT

@@ -7,13 +7,13 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from controlplane.base.security.credentials import CredentialFiles
-from controlplane.base.security.pki import Role
-from controlplane.base.security.tls_channel import channel_credentials
 from controlplane.cluster.etcd.binary import find_etcd
 from controlplane.cluster.etcd.runner import EtcdConfig, etcd_arguments
 from controlplane.cluster.security.host_credentials import etcd_tls_flags
-from controlplane.store.client import EtcdClient
+from controlplane.etcd.client import EtcdClient
+from controlplane.security.credentials import CredentialFiles
+from controlplane.security.pki import Role
+from controlplane.security.tls_channel import channel_credentials
 from tests.support.addresses import LoopbackNet
 from tests.support.pki import TestAuthority
 from tests.support.procs import Program

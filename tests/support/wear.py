@@ -3,8 +3,8 @@
 import time
 from pathlib import Path
 
-from controlplane.base.identify import DriveWrites, SubsystemIdentity
-from controlplane.cluster.cards.wear import WearMonitor
+from controlplane.health.identify import DriveWrites, SubsystemIdentity
+from controlplane.health.wear import WearMonitor
 from controlplane.model.wear import SAMPLE_SECONDS
 
 

@@ -62,7 +62,7 @@ AGE = """
 import sys
 from datetime import timedelta
 from pathlib import Path
-from controlplane.base.security import pki
+from controlplane.security import pki
 ca, path = Path("/var/lib/awide-cluster/pki"), Path(sys.argv[1], "cert.pem")
 authority = pki.Authority(
     pki.load_certificate((ca / "ca.pem").read_bytes()), pki.load_key((ca / "ca.key").read_bytes())

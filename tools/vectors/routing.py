@@ -5,9 +5,9 @@ from __future__ import annotations
 import random
 from typing import Any
 
-from controlplane.base.nvme import DEFAULT_CARD_LIMIT
 from controlplane.model.cards import RegistryEntry
 from controlplane.model.keys import card_key, db_index
+from controlplane.model.nvme import DEFAULT_CARD_LIMIT
 from controlplane.model.slots import LAYOUT_VERSION, fingerprint, plan_slots, slot_weight
 
 SERIALS = ("L0P0", "L0P1", "L1P0", "L1P1", "S3CR3T-0042", "card_7.x", "a", "x" * 20, "L2P0", "L2P1")

@@ -14,15 +14,14 @@ from google.protobuf.message import Message
 from akv.cli.commands.options import JsonFlag, gateway_directory_option
 from akv.cli.status.report import HEALTHY, fetch_status
 from akv.cli.status.screen import status_text
-from clustercli.call import EXIT_FAILED, EXIT_UNREACHABLE, CallError
+from clustercli.call import EXIT_FAILED, EXIT_UNREACHABLE, CallError, require_utf8
 from clustercli.commands import dashboard as dashboard_commands
 from clustercli.commands import namespaces
 from clustercli.commands import stats as stats_commands
-from clustercli.main import require_utf8
 from clustercli.output import escape_controls
 from clustercli.session import READ_SECONDS, Output, Session, WatchEvery, WatchFlag
 from clustercli.target import ADMIN_SOCKET, Target
-from controlplane.base.server_paths import (
+from controlplane.gateway.server_paths import (
     DIRECTORY_VARIABLE,
     SYSTEM_PATHS,
     ServerPaths,

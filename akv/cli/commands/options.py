@@ -12,8 +12,8 @@ from typing import Annotated, Any
 
 import typer
 
-from controlplane.base.config.gateway import MAX_MEMORY_TIER_SIZE, MIN_MEMORY_TIER_SIZE
 from controlplane.base.units import format_bytes, parse_bytes
+from controlplane.gateway.config.schema import MAX_MEMORY_TIER_SIZE, MIN_MEMORY_TIER_SIZE
 
 MAX_SIZE = 1 << 60
 

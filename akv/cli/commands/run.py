@@ -27,12 +27,12 @@ from akv.cli.commands.options import (
 from akv.cli.launch.container import docker_line
 from akv.cli.launch.gateway_socket import choose_gateway, find_gateway, paths_of, warn_if_unreachable
 from akv.cli.launch.server import CacheSpace, provide_gateway
-from akv.server.automatic.client import is_automatic
-from akv.server.drive_list import MIN_CAPACITY
-from akv.server.errors import ServerError
 from controlplane.base.output import ignore_stderr_errors
-from controlplane.base.server_paths import user_cache
 from controlplane.base.trusted_paths import make_trusted_directory, resolve_trusted
+from controlplane.gateway.server_paths import user_cache
+from controlplane.server.automatic.client import is_automatic
+from controlplane.server.drives.listing import MIN_CAPACITY
+from controlplane.server.errors import ServerError
 
 
 @exit_on_error(ServerError)

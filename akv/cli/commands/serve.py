@@ -28,55 +28,55 @@ from akv.cli.commands.options import (
 from akv.cli.commands.serve_output import announce, print_cards, print_unused_files, require_a_card
 from akv.cli.local.cluster import check_directory_name
 from akv.cli.local.process import LocalClusterError
-from akv.server import service
-from akv.server.account import (
-    become,
-    prepare_directories,
-    prepare_socket_directories,
-    prepare_state,
-    state_errors,
-)
-from akv.server.automatic.client import is_automatic, lock_directory
-from akv.server.card import DEFAULT_DRIVE_WAIT
-from akv.server.components import CardAddress, ServerOptions
-from akv.server.confirmation import UnconfirmedChangeError
-from akv.server.drive_access import DriveAccess, LocalDrives
-from akv.server.drive_files import TRUST_VARIABLE
-from akv.server.drive_format import format_devices
-from akv.server.drive_list import (
-    MIN_CAPACITY,
-    refuse_typos,
-    unavailable_drives,
-)
-from akv.server.drive_plan import CardSpec
-from akv.server.errors import OpenerLostError, ServerError
-from akv.server.host_directory import adopt_idle_directory, heartbeat, refuse_other_host
-from akv.server.log import capture_output, configure_log
-from akv.server.modes import ClusterMember, choose_mode
-from akv.server.opener import start_opener
-from akv.server.peers.discovery import PeerSettings
-from akv.server.peers.secret import CREATE_ADVICE, PeerSecret
-from akv.server.saved_drives import DRIVES_FILE
-from akv.server.settings import SYSTEM_CONFIG, ClusterHost, SettingsSource, names_cards
-from akv.server.signals import exit_on_stop
-from akv.server.start_plan import DriveRequest, StartPlan, StartPlanner
-from akv.server.unattended import is_unattended
-from akv.server.validation import Baseline, require_runnable
 from controlplane.base.addresses import AddressError, canonical_address, canonical_host
 from controlplane.base.config.errors import ConfigError
 from controlplane.base.files import try_lock
 from controlplane.base.logging import get_logger, log_start
-from controlplane.base.nvme import (
+from controlplane.base.programs import ProgramNotFoundError
+from controlplane.base.trusted_paths import require_trusted
+from controlplane.base.user_namespace import is_mapped
+from controlplane.gateway.server_paths import DIRECTORY_VARIABLE, SYSTEM_PATHS, ServerPaths, default_paths
+from controlplane.model.nvme import (
     DEFAULT_DRIVES_PER_CARD,
     DEFAULT_DWPD,
     MAX_DRIVES_PER_CARD,
     MAX_DWPD,
     MIN_DWPD,
 )
-from controlplane.base.programs import ProgramNotFoundError
-from controlplane.base.server_paths import DIRECTORY_VARIABLE, SYSTEM_PATHS, ServerPaths, default_paths
-from controlplane.base.trusted_paths import require_trusted
-from controlplane.base.user_namespace import is_mapped
+from controlplane.server import service
+from controlplane.server.account import (
+    become,
+    prepare_directories,
+    prepare_socket_directories,
+    prepare_state,
+    state_errors,
+)
+from controlplane.server.automatic.client import is_automatic, lock_directory
+from controlplane.server.card import DEFAULT_DRIVE_WAIT
+from controlplane.server.components import CardAddress, ServerOptions
+from controlplane.server.confirmation import UnconfirmedChangeError
+from controlplane.server.drives.access import DriveAccess, LocalDrives
+from controlplane.server.drives.files import TRUST_VARIABLE
+from controlplane.server.drives.formatting import format_devices
+from controlplane.server.drives.listing import (
+    MIN_CAPACITY,
+    refuse_typos,
+    unavailable_drives,
+)
+from controlplane.server.drives.opener import start_opener
+from controlplane.server.drives.plan import CardSpec
+from controlplane.server.drives.saved import DRIVES_FILE
+from controlplane.server.errors import OpenerLostError, ServerError
+from controlplane.server.host_directory import adopt_idle_directory, heartbeat, refuse_other_host
+from controlplane.server.log import capture_output, configure_log
+from controlplane.server.modes import ClusterMember, choose_mode
+from controlplane.server.peers.discovery import PeerSettings
+from controlplane.server.peers.secret import CREATE_ADVICE, PeerSecret
+from controlplane.server.settings import SYSTEM_CONFIG, ClusterHost, SettingsSource, names_cards
+from controlplane.server.signals import exit_on_stop
+from controlplane.server.start_plan import DriveRequest, StartPlan, StartPlanner
+from controlplane.server.unattended import is_unattended
+from controlplane.server.validation import Baseline, require_runnable
 
 log = get_logger("server")
 
@@ -318,9 +318,7 @@ def serve(  # noqa: PLR0913
     options = ServerOptions(
         paths,
         group=_group(group, user),
-        mode=choose_mode(
-            paths, chosen, ClusterHost.read(cluster_dir) if cluster_dir else None, peers, no_drives=no_drives
-        ),
+        mode=choose_mode(paths, chosen, _cluster_host(cluster_dir), peers, no_drives=no_drives),
         card_addresses=list(dict.fromkeys(card_addresses or [])),
         allow_plain_tcp=allow_plain_tcp or bool(chosen.get("allow_plain_tcp")),
         drive_wait=drive_wait,
@@ -496,6 +494,14 @@ def _check_drives_fit_settings(
         log.warning("The drives of the last run are unused, because the gateway uses only other cards")
 
 
+def _cluster_host(directory: Path | None) -> ClusterHost | None:
+    if directory is None:
+        return None
+    from controlplane.cluster.settings import read_card_settings  # noqa: PLC0415 - one server needs no cluster
+
+    return ClusterHost(*read_card_settings(directory))
+
+
 def _check_socket_directory(directory: Path) -> None:
     try:
         check_directory_name(directory)
@@ -517,8 +523,8 @@ def _access_drives(
 ) -> dict[CardSpec, DriveAccess]:
     """Return each card's `DriveAccess`.
 
-    With `user`, start the root process that opens the drives (`akv.server.opener`), and then drop root
-    privileges.
+    With `user`, start the root process that opens the drives (`drives/opener.py`), and then drop
+    root privileges.
     """
     if user is None:
         return {card: LocalDrives(card, cards) for card in cards}

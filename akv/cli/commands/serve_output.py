@@ -11,19 +11,19 @@ from contextlib import suppress
 from pathlib import Path
 
 from akv.cli.launch.memory_tier import describe_memory_tier
-from akv.server.components import Server
-from akv.server.drive_plan import CardSpec
-from akv.server.errors import ServerError
-from akv.server.gateway import Gateway
-from akv.server.health.checks import check_socket
-from akv.server.health.encryption import check_encryption
-from akv.server.health.snapshot import Snapshot
-from akv.server.peers.joining import REPEAT_ADVICE
-from akv.server.peers.protocol import PEER_PORT
-from akv.server.unused_file import describe_unused_file
 from controlplane.base.programs import find_program
-from controlplane.base.server_paths import ServerPaths, default_paths, user_paths
 from controlplane.base.units import format_bytes
+from controlplane.gateway.server_paths import ServerPaths, default_paths, user_paths
+from controlplane.server.components import Server
+from controlplane.server.drives.plan import CardSpec
+from controlplane.server.drives.unused_file import describe_unused_file
+from controlplane.server.errors import ServerError
+from controlplane.server.gateway import Gateway
+from controlplane.server.health.checks import check_socket
+from controlplane.server.health.encryption import check_encryption
+from controlplane.server.health.snapshot import Snapshot
+from controlplane.server.peers.joining import REPEAT_ADVICE
+from controlplane.server.peers.protocol import PEER_PORT
 
 
 def print_cards(cards: Sequence[CardSpec]) -> None:

@@ -32,8 +32,8 @@ from akv.cli.sizing.config_file import read_files
 from akv.cli.sizing.footprint import AUTO, Footprint, derive_footprint, given_footprint
 from akv.cli.sizing.layout import DTYPE_BYTES, Engine
 from akv.cli.sizing.report import SUFFICIENT_SHARE, Hardware, Report, build_report
-from controlplane.base.throughput import MEMORY_TIER_SHARE
 from controlplane.base.units import format_bytes
+from controlplane.gateway.throughput import MEMORY_TIER_SHARE
 
 _CHAT_REQUESTS = 12_000  # About an hour of the synthetic chat trace.
 _MAX_WIDTH = 100

@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 from typing import NamedTuple
 
-from controlplane.base.server_paths import (
+from controlplane.gateway.server_paths import (
     DIRECTORY_VARIABLE,
     SYSTEM_PATHS,
     ServerPaths,

@@ -6,9 +6,9 @@ import grpc
 
 from akv.v1 import cache_pb2, cache_pb2_grpc
 from controlplane.base.addresses import unix_target
-from controlplane.base.config.gateway import ConfigError, GatewayConfig
-from controlplane.base.server_paths import ServerPaths
 from controlplane.base.units import format_bytes
+from controlplane.gateway.config.schema import ConfigError, GatewayConfig
+from controlplane.gateway.server_paths import ServerPaths
 
 _CALL_SECONDS = 2.0
 

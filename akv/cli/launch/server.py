@@ -10,15 +10,15 @@ from pathlib import Path
 
 from akv.cli.launch.gateway_socket import GatewayChoice, paths_of, warn_if_unreachable
 from akv.cli.launch.memory_tier import configured_memory_tier, describe_memory_tier, fetch_memory_tier
-from akv.server.automatic.client import ensure_server, join_server
-from akv.server.drive_plan import CARD_FILE, CardSpec
-from akv.server.errors import ServerError
-from akv.server.saved_drives import saved_cards
-from akv.server.unattended import is_unattended
-from akv.server.unused_file import describe_unused_file
 from controlplane.base.programs import python_module
-from controlplane.base.server_paths import ServerPaths, default_paths
 from controlplane.base.units import format_bytes
+from controlplane.gateway.server_paths import ServerPaths, default_paths
+from controlplane.server.automatic.client import ensure_server, join_server
+from controlplane.server.drives.plan import CARD_FILE, CardSpec
+from controlplane.server.drives.saved import saved_cards
+from controlplane.server.drives.unused_file import describe_unused_file
+from controlplane.server.errors import ServerError
+from controlplane.server.unattended import is_unattended
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,9 +20,9 @@ from akv.cli.local.host import DEFAULT_PORTS, LocalHost
 from akv.cli.local.process import DEFAULT_TIMEOUT, LocalClusterError, Process, wait_until
 from akv.v1 import plan_pb2
 from controlplane.base.files import write_atomically
-from controlplane.base.nvme import DEFAULT_CARD_LIMIT, MAX_CARD_LIMIT
 from controlplane.base.programs import free_port
 from controlplane.base.trusted_paths import make_trusted_directory
+from controlplane.model.nvme import DEFAULT_CARD_LIMIT, MAX_CARD_LIMIT
 from controlplane.model.plan import FIXED_LIST
 from controlplane.model.slots import LAYOUT_VERSION, fingerprint, match_slots
 

@@ -13,7 +13,7 @@ from typing import Self, TypeVar
 
 import psutil
 
-from controlplane.cluster.etcd import child_guard
+from controlplane.base import child_guard
 
 DEFAULT_TIMEOUT = 120.0
 _POLL_INTERVAL = 0.025

@@ -10,8 +10,8 @@ from akv.cli.replay.workload import Request, Workload
 from akv.cli.sizing.curve import UNLIMITED, Totals, compute_curve
 from akv.cli.sizing.footprint import Footprint
 from akv.cli.sizing.layout import Layout
-from controlplane.base.nvme import DEFAULT_DRIVES_PER_CARD, DEFAULT_DWPD
-from controlplane.base.throughput import DRIVE_RATE, MEMORY_TIER_SHARE
+from controlplane.gateway.throughput import DRIVE_RATE, MEMORY_TIER_SHARE
+from controlplane.model.nvme import DEFAULT_DRIVES_PER_CARD, DEFAULT_DWPD
 
 # Overhead per stored value: the envelope, plus the bytes that a software card accounts for each key.
 VALUE_OVERHEAD_BYTES = 64 + 128

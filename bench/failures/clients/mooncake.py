@@ -11,8 +11,8 @@ from mooncake.store import ReplicateConfig
 
 from bench.failures.clients.base import MEMORY_BYTES, SLOTS, PrefixCache
 from bench.failures.workload import BLOCK_BYTES
-from bench.peers.clients.base import address_of
-from bench.peers.clients.mooncake import open_store
+from bench.rivals.clients.base import address_of
+from bench.rivals.clients.mooncake import open_store
 
 # The default `lookup_timeout_s` of vLLM's MooncakeStoreConnector. Without this timeout, the benchmark would
 # report stalls that an engine never sees. That connector has no timeout for loads.

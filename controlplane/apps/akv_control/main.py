@@ -7,11 +7,11 @@ from pathlib import Path
 
 import uvloop
 
-from controlplane.base.config.gateway_checks import CONTROL_CHECKS
-from controlplane.base.config.gateway_program import exit_with, handle_signals, start_program
-from controlplane.base.config.reload import ConfigSource
 from controlplane.base.logging import get_logger
 from controlplane.base.probes import ProbeAddressError
+from controlplane.gateway.config.checks import CONTROL_CHECKS
+from controlplane.gateway.config.program import exit_with, handle_signals, start_program
+from controlplane.gateway.config.reload import ConfigSource
 from controlplane.gateway.control import ControlProcess
 from controlplane.gateway.state import StateDir, StateError
 

@@ -16,14 +16,12 @@ from typing import Annotated, NoReturn
 import grpc
 import typer
 
-from akv.fleet.leader.service import Fleet
 from controlplane.base.config.errors import ConfigError
 from controlplane.base.disk_errors import error_text, is_disk_error
 from controlplane.base.files import ForeignDataError
 from controlplane.base.logging import configure_logging, log_start
 from controlplane.base.probes import ProbeAddressError
 from controlplane.base.request_errors import RequestError, Unavailable
-from controlplane.base.security.credentials import CredentialsError
 from controlplane.base.version_option import version_option
 from controlplane.cluster.etcd.binary import EtcdBinaryError, install_hint
 from controlplane.cluster.etcd.member_file import MembershipFileError
@@ -35,6 +33,8 @@ from controlplane.cluster.service import (
     lock_state_dir,
 )
 from controlplane.cluster.settings import ClusterSettings, load_settings
+from controlplane.fleet.leader.service import Fleet
+from controlplane.security.credentials import CredentialsError
 
 PROGRAM = "awide-cluster"
 EXIT_FAILURE, EXIT_BAD_CONFIG = 1, 2

@@ -12,7 +12,6 @@ import grpc
 from akv.v1 import cache_pb2 as pb
 from akv.v1 import cache_pb2_grpc
 from controlplane.base.request_errors import NotFound, RequestError, Unavailable
-from controlplane.base.security.tls import caller_name
 from controlplane.cluster.api.gateway_reports import GatewayReports
 from controlplane.cluster.api.handlers import READ_SECONDS, RpcRunner
 from controlplane.cluster.api.host_drains import HostDrains
@@ -21,9 +20,10 @@ from controlplane.cluster.cards.admin import writable_serials
 from controlplane.cluster.etcd.connection import EtcdConnection, require_cluster
 from controlplane.cluster.events import EventSink
 from controlplane.cluster.membership.local import LocalMember
+from controlplane.etcd import cache_records
+from controlplane.etcd.errors import StoreError, StoreUnavailable
 from controlplane.model.cards import ClusterSnapshot, RegistryEntry
-from controlplane.store import cache_records
-from controlplane.store.errors import StoreError, StoreUnavailable
+from controlplane.security.tls import caller_name
 
 T = TypeVar("T")
 

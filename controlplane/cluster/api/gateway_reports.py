@@ -13,9 +13,9 @@ from akv.v1 import cache_pb2 as pb
 from akv.v1 import cache_pb2_grpc
 from controlplane.base.backoff import Clock
 from controlplane.base.request_errors import InvalidRequest, RequestError, ResourceExhausted, Unavailable
-from controlplane.cluster.api.report_table import ReportTable
-from controlplane.store.election import ElectionState
-from controlplane.store.endpoints import CallFailed, await_rpc
+from controlplane.etcd.election import ElectionState
+from controlplane.etcd.endpoints import CallFailed, await_rpc
+from controlplane.health.report_table import ReportTable
 
 T = TypeVar("T")
 

@@ -10,9 +10,7 @@ import grpc
 
 from akv.v1 import cluster_pb2, cluster_pb2_grpc, pki_pb2, pki_pb2_grpc
 from controlplane.base.logging import get_logger
-from controlplane.base.request_errors import PermissionDenied, RequestError
-from controlplane.base.security import pki
-from controlplane.base.security.tls import NoPeerError, peer_certificate_pem, peer_identity
+from controlplane.base.request_errors import HOST_METADATA, PermissionDenied, RequestError
 from controlplane.cluster.api.queries import WAIT_LIMIT_SECONDS, ClusterQueries
 from controlplane.cluster.cards.admin import CardsAdmin
 from controlplane.cluster.cards.usage import CardUsageReader
@@ -20,8 +18,9 @@ from controlplane.cluster.doctor.peer_checks import check_peer
 from controlplane.cluster.doctor.runner import HostDoctor
 from controlplane.cluster.membership.admin import HostsAdmin
 from controlplane.cluster.membership.bootstrap import ClusterJoiner
-from controlplane.cluster.security.authorization import HOST_METADATA
 from controlplane.cluster.security.issuer import Issuer
+from controlplane.security import pki
+from controlplane.security.tls import NoPeerError, peer_certificate_pem, peer_identity
 
 # Error messages may quote the request, and gRPC limits the size of trailers.
 _MAX_ERROR_LENGTH = 2000

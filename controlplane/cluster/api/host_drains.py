@@ -8,7 +8,6 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from akv.v1 import cache_pb2 as pb
 from controlplane.base.backoff import Attempts
-from controlplane.base.identify import CardIdentifier
 from controlplane.base.logging import get_logger
 from controlplane.base.request_errors import InvalidRequest, NotFound, RequestError
 from controlplane.cluster.api.gateway_reports import GatewayReports
@@ -19,10 +18,11 @@ from controlplane.cluster.etcd.connection import EtcdConnection, require_cluster
 from controlplane.cluster.events import EventSink
 from controlplane.cluster.membership.local import LocalMember
 from controlplane.cluster.periodic import ChangeDetector
+from controlplane.etcd.cache_records import write_drains
+from controlplane.etcd.errors import StoreError, StoreUnavailable
+from controlplane.health.identify import CardIdentifier
 from controlplane.model.alarms import Alarm
 from controlplane.model.cards import MAX_DRAIN_SECONDS, ClusterSnapshot, RegistryEntry
-from controlplane.store.cache_records import write_drains
-from controlplane.store.errors import StoreError, StoreUnavailable
 
 # Attempts at the compare-and-swap write. Conflicts are likely when all hosts start their drains at once.
 WRITE_TRIES = 10

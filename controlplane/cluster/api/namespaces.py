@@ -10,12 +10,14 @@ from itertools import islice
 from akv.v1 import cache_pb2 as pb
 from controlplane.base.backoff import Attempts
 from controlplane.base.logging import LogRateLimiter, get_logger
-from controlplane.base.namespaces import check_namespace_name
 from controlplane.base.request_errors import InvalidRequest, RequestError, ResourceExhausted, Unavailable
 from controlplane.cluster.api.gateway_reports import GatewayReports
 from controlplane.cluster.etcd.connection import EtcdConnection, require_cluster
 from controlplane.cluster.events import EventSink
 from controlplane.cluster.membership.local import LocalMember
+from controlplane.etcd import cache_records
+from controlplane.etcd.election import ElectionState
+from controlplane.etcd.errors import StoreError
 from controlplane.model.cards import ClusterSnapshot
 from controlplane.model.generations import (
     MAX_NAMES_PER_WRITE,
@@ -24,10 +26,8 @@ from controlplane.model.generations import (
     generations_to_keep,
     next_generation,
 )
+from controlplane.model.namespace_names import check_namespace_name
 from controlplane.model.namespaces import REPORT_WARMUP_SECONDS
-from controlplane.store import cache_records
-from controlplane.store.election import ElectionState
-from controlplane.store.errors import StoreError
 
 _PRUNE_ATTEMPTS = 8
 _is_nonce = re.compile("[0-9a-f]{32}").fullmatch

@@ -14,7 +14,6 @@ from controlplane.base.logging import LogRateLimiter, get_logger
 from controlplane.base.request_errors import InvalidRequest, Unavailable
 from controlplane.cluster.api.gateway_reports import GatewayReports
 from controlplane.cluster.cards.admin import DEFAULT_NUM_DBS, card_problems
-from controlplane.cluster.cards.wear import WearMonitor
 from controlplane.cluster.etcd.connection import EtcdConnection, require_cluster
 from controlplane.cluster.etcd.member_file import Membership
 from controlplane.cluster.membership import peer_client
@@ -24,26 +23,26 @@ from controlplane.cluster.security.host_credentials import HostCredentials
 from controlplane.cluster.status.alarms import (
     card_alarms,
     certificate_alarms,
-    gateway_alarms,
-    gateway_version_alarms,
     namespace_alarms,
     quorum_alarms,
     quota_alarms,
     service_alarm,
 )
+from controlplane.etcd.client import EtcdClient
+from controlplane.etcd.cluster_records import read_checks
+from controlplane.etcd.codec import RecordError
+from controlplane.etcd.election import read_leader
+from controlplane.etcd.errors import StoreError
+from controlplane.etcd.events import read_events
+from controlplane.etcd.membership import Member, list_members
+from controlplane.etcd.pki_records import NAMES_PREFIX, read_names
+from controlplane.health.gateway_alarms import gateway_alarms, gateway_version_alarms
+from controlplane.health.wear import WearMonitor
 from controlplane.model.alarms import CLOCK_WRONG, Alarm
 from controlplane.model.cards import CardRecord, ClusterSnapshot, Health, HealthRecord, HostRecord
 from controlplane.model.events import ClusterEvent
 from controlplane.model.slots import LAYOUT_VERSION, SlotPlan, fingerprint, plan_slots
 from controlplane.model.versions import Version
-from controlplane.store.client import EtcdClient
-from controlplane.store.cluster_records import read_checks
-from controlplane.store.codec import RecordError
-from controlplane.store.election import read_leader
-from controlplane.store.errors import StoreError
-from controlplane.store.events import read_events
-from controlplane.store.membership import Member, list_members
-from controlplane.store.pki_records import NAMES_PREFIX, read_names
 
 # Long enough to outlast an etcd leader election.
 READ_SECONDS = 3.0

@@ -17,13 +17,13 @@ import grpc
 from controlplane.base.addresses import unix_target
 from controlplane.base.files import ForeignDataError
 from controlplane.base.logging import get_logger
-from controlplane.base.security.credentials import CredentialsError, CredentialsValidityError
-from controlplane.base.security.tls import server_credentials
 from controlplane.cluster.periodic import ChangeDetector
 from controlplane.cluster.security.authorization import Authorizer
 from controlplane.cluster.security.enrollment import EnrollServer
 from controlplane.cluster.security.host_credentials import HostCredentials
 from controlplane.cluster.settings import ClusterSettings
+from controlplane.security.credentials import CredentialsError, CredentialsValidityError
+from controlplane.security.tls import server_credentials
 
 STOP_GRACE_SECONDS = 1.0
 

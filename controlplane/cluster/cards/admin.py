@@ -10,23 +10,23 @@ from akv.v1 import cluster_pb2 as pb
 from controlplane.base.addresses import HostPort
 from controlplane.base.backoff import Attempts
 from controlplane.base.logging import get_logger
-from controlplane.base.nvme import DEFAULT_CARD_LIMIT, MAX_CARD_LIMIT
 from controlplane.base.request_errors import InvalidRequest, NotFound, RequestError, Unavailable
 from controlplane.cluster.etcd.connection import EtcdConnection, require_cluster
 from controlplane.cluster.etcd.member_file import Membership
 from controlplane.cluster.events import EventSink
 from controlplane.cluster.membership.local import LocalMember
-from controlplane.model.card_check import CardCheck
-from controlplane.model.cards import CardRecord, ClusterSnapshot, Health, HealthRecord, RegistryEntry
-from controlplane.model.observations import ActiveRecord, SnapshotIndex
-from controlplane.model.slots import LAYOUT_VERSION, fingerprint, moved_slots, plan_slots
-from controlplane.store.cluster_records import (
+from controlplane.etcd.cluster_records import (
     forget_card_if_unchanged,
     read_checks,
     write_config_if_unchanged,
 )
-from controlplane.store.errors import OutcomeUnknown, StoreError, StoreUnavailable
-from controlplane.store.writes import delete_card
+from controlplane.etcd.errors import OutcomeUnknown, StoreError, StoreUnavailable
+from controlplane.etcd.writes import delete_card
+from controlplane.model.card_check import CardCheck
+from controlplane.model.cards import CardRecord, ClusterSnapshot, Health, HealthRecord, RegistryEntry
+from controlplane.model.nvme import DEFAULT_CARD_LIMIT, MAX_CARD_LIMIT
+from controlplane.model.observations import ActiveRecord, SnapshotIndex
+from controlplane.model.slots import LAYOUT_VERSION, fingerprint, moved_slots, plan_slots
 
 MAX_NUM_DBS = 1 << 20
 # Long enough to outlast an etcd leader election.

@@ -9,15 +9,22 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
-from controlplane.base.card_cli import CardCli, CardCliError, ListedCard
 from controlplane.base.logging import get_logger
-from controlplane.base.nvme import CardPath
 from controlplane.cluster.cards.serial_check import SerialChecker
 from controlplane.cluster.cards.vacancies import Vacancies
 from controlplane.cluster.etcd.connection import EtcdConnection
 from controlplane.cluster.events import EventLog
 from controlplane.cluster.periodic import ChangeDetector
 from controlplane.cluster.settings import ClusterSettings
+from controlplane.etcd.cluster_records import (
+    IdentityConflict,
+    forget_card_if_unchanged,
+    register_card,
+    update_host,
+    write_checks,
+)
+from controlplane.etcd.writes import delete_card, write_card
+from controlplane.health.card_cli import CardCli, CardCliError, ListedCard
 from controlplane.model.alarms import Alarm, change_alarm, drive_alarms
 from controlplane.model.card_check import (
     CardCheck,
@@ -27,14 +34,7 @@ from controlplane.model.card_check import (
     verify_serial,
 )
 from controlplane.model.cards import CardRecord, ClusterSnapshot, HostRecord, RegistryEntry
-from controlplane.store.cluster_records import (
-    IdentityConflict,
-    forget_card_if_unchanged,
-    register_card,
-    update_host,
-    write_checks,
-)
-from controlplane.store.writes import delete_card, write_card
+from controlplane.model.nvme import CardPath
 
 # Maximum time a cycle waits for pending serial checks.
 CHECK_SECONDS = 1.0

@@ -12,11 +12,11 @@ from collections.abc import Iterable
 from typing import Protocol
 
 from controlplane.base.backoff import Backoff, Clock
-from controlplane.base.identify import IdentifyError, SubsystemIdentity
-from controlplane.base.nvme import CardPath
 from controlplane.base.tasks import cancel_and_wait
+from controlplane.health.identify import IdentifyError, SubsystemIdentity
 from controlplane.model.card_check import IdentifyResult
 from controlplane.model.cards import CardRecord
+from controlplane.model.nvme import CardPath
 
 MIN_BACKOFF, MAX_BACKOFF = 5.0, 60.0
 MAX_CONCURRENT_CHECKS = 4

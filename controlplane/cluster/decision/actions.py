@@ -6,12 +6,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from controlplane.base.card_cli import ListedCard
 from controlplane.cluster.etcd.member_file import Membership, PeerHost
 from controlplane.cluster.membership.planner import Change
+from controlplane.etcd.membership import Member
+from controlplane.health.card_cli import ListedCard
 from controlplane.model.cards import ClusterSnapshot
 from controlplane.model.events import EventKind
-from controlplane.store.membership import Member
 
 # Values of `Action.task` that several action types share, or under which the rules look up a result.
 MEMBER_TASK = "member"

@@ -15,7 +15,7 @@ from controlplane.cluster.decision.actions import (
 from controlplane.cluster.decision.observation import Failed, Observation
 from controlplane.cluster.decision.state import Finished, Running, State
 from controlplane.cluster.membership.view import ClusterView, Probe
-from controlplane.store.membership import Member, MemberStatus
+from controlplane.etcd.membership import Member, MemberStatus
 
 # Maximum age of a cluster read that decisions may use. A read can be older if the process was suspended.
 MAX_VIEW_AGE_SECONDS = 5.0

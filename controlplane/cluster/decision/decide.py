@@ -26,8 +26,8 @@ from controlplane.cluster.decision.observation import Failed, Observation
 from controlplane.cluster.decision.state import State
 from controlplane.cluster.etcd.member_file import Membership
 from controlplane.cluster.membership.view import ClusterView, cluster_releases, peer_hosts
+from controlplane.etcd.host_reports import HostReport
 from controlplane.model.versions import Version
-from controlplane.store.host_reports import HostReport
 
 REPORT_SECONDS = 2.0
 # Maximum age of a card list that may be published: twice the card CLI's longest timeout. An older list was

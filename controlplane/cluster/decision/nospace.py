@@ -17,7 +17,7 @@ from controlplane.cluster.decision.actions import NOSPACE_TASK, Compact, Defragm
 from controlplane.cluster.decision.cycle import Cycle
 from controlplane.cluster.decision.observation import Failed
 from controlplane.cluster.decision.state import Finished, NospaceMemory
-from controlplane.store.membership import Member, MemberStatus
+from controlplane.etcd.membership import Member, MemberStatus
 
 # Above this fraction of the quota, the alarm would return almost immediately.
 MAX_USAGE_RATIO = 0.9

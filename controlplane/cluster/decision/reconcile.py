@@ -32,8 +32,8 @@ from controlplane.cluster.membership.planner import (
     plan_step,
 )
 from controlplane.cluster.membership.view import ClusterView, Probe, member_views
+from controlplane.etcd.membership import MEMBER_CALL_SECONDS, Member
 from controlplane.model.alarms import Alarm
-from controlplane.store.membership import MEMBER_CALL_SECONDS, Member
 
 # Minimum remaining time of the leader's lease when a membership change is sent.
 CHANGE_LEASE_SECONDS = MEMBER_CALL_SECONDS + 1.0

@@ -10,7 +10,7 @@ from controlplane.cluster.decision.actions import Action
 from controlplane.cluster.etcd.member_file import HostEpoch
 from controlplane.cluster.membership.planner import Change
 from controlplane.cluster.membership.view import ClusterView
-from controlplane.store.membership import Member
+from controlplane.etcd.membership import Member
 
 
 @dataclass(frozen=True, slots=True)

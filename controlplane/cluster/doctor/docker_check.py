@@ -9,7 +9,7 @@ from pathlib import Path
 import docker
 from docker.errors import DockerException, ImageNotFound
 
-from controlplane.cluster.doctor.findings import Finding, failed, ok
+from controlplane.health.findings import Finding, failed, ok
 
 DOCKER_SECONDS = 10
 

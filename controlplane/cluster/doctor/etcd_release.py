@@ -5,9 +5,9 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-from controlplane.cluster.doctor.findings import Finding, ok, skipped, warning
 from controlplane.cluster.etcd.binary import EtcdBinaryError, find_etcd, missing_fix
 from controlplane.cluster.settings import DOCKER, ClusterSettings
+from controlplane.health.findings import Finding, ok, skipped, warning
 
 _NAME = "etcd-release"
 _RESTART = "restart awide-cluster, on one host at a time"

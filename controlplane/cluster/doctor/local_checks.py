@@ -12,14 +12,14 @@ import time
 from pathlib import Path
 
 from controlplane.base.addresses import HostPort
-from controlplane.base.card_cli import CardCli, CardCliError, ListedCard
-from controlplane.base.identify import CardIdentifier, IdentifyError, SubsystemIdentity
-from controlplane.base.security.http_tls import HttpTls
-from controlplane.cluster.doctor.findings import Finding, failed, ok, skipped, warning
 from controlplane.cluster.etcd.binary import EtcdBinaryError, find_etcd, install_hint
 from controlplane.cluster.monitoring.metric_sources import MAX_EXPORTER_BYTES, HttpReader, HttpReadError
 from controlplane.cluster.settings import DOCKER, ClusterSettings
+from controlplane.health.card_cli import CardCli, CardCliError, ListedCard
+from controlplane.health.findings import Finding, failed, ok, skipped, warning
+from controlplane.health.identify import CardIdentifier, IdentifyError, SubsystemIdentity
 from controlplane.model.alarms import drive_alarms
+from controlplane.security.http_tls import HttpTls
 
 # etcd recommends a p99 fdatasync latency below 10 ms. A latency above the 100 ms heartbeat interval causes
 # leader elections.

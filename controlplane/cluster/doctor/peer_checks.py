@@ -11,16 +11,16 @@ from urllib.parse import urlsplit
 
 from akv.v1 import cluster_pb2 as pb
 from controlplane.base.addresses import AddressError, HostPort, is_ip_address, parse_host_port
-from controlplane.base.card_cli import ListedCard
 from controlplane.base.request_errors import InvalidRequest, RequestError
 from controlplane.base.resolver import ResolveError, resolve
-from controlplane.cluster.doctor.findings import Finding, failed, ok, skipped, warning
 from controlplane.cluster.doctor.local_checks import connect_error
 from controlplane.cluster.membership import peer_client
 from controlplane.cluster.security.enrollment import request_preflight
 from controlplane.cluster.security.host_credentials import HostCredentials
 from controlplane.cluster.security.join_token import JoinToken
 from controlplane.cluster.settings import ClusterSettings
+from controlplane.health.card_cli import ListedCard
+from controlplane.health.findings import Finding, failed, ok, skipped, warning
 
 MAX_ENDPOINTS = 8
 # Keys of a host record's `addresses` that are TCP endpoints.

@@ -10,13 +10,8 @@ from urllib.parse import urlsplit
 from akv.v1 import cache_pb2
 from akv.v1 import cluster_pb2 as pb
 from controlplane.base.addresses import is_ip_address
-from controlplane.base.card_cli import CardCli, ListedCard
 from controlplane.base.request_errors import InvalidRequest, RequestError
-from controlplane.base.security.credentials import CredentialFiles
-from controlplane.base.security.exporter_tls import scraper_tls
 from controlplane.cluster.doctor.etcd_release import check_etcd_release
-from controlplane.cluster.doctor.findings import Finding, failed, ok, skipped, warning
-from controlplane.cluster.doctor.gateway_checks import check_gateway_encryption, check_gateway_speed
 from controlplane.cluster.doctor.local_checks import (
     check_cards,
     check_disk,
@@ -31,7 +26,12 @@ from controlplane.cluster.membership.local import LocalMember
 from controlplane.cluster.security.host_credentials import HostCredentials
 from controlplane.cluster.security.join_token import JoinToken, JoinTokenError, parse_join_token
 from controlplane.cluster.settings import ADDRESS_REMEDY, ClusterSettings
-from controlplane.store.membership import MemberStatus
+from controlplane.etcd.membership import MemberStatus
+from controlplane.health.card_cli import CardCli, ListedCard
+from controlplane.health.findings import Finding, failed, ok, skipped, warning
+from controlplane.health.gateway_checks import check_gateway_encryption, check_gateway_speed
+from controlplane.security.credentials import CredentialFiles
+from controlplane.security.exporter_tls import scraper_tls
 
 
 class HostDoctor:

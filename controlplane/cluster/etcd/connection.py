@@ -6,13 +6,13 @@ from collections.abc import Iterable
 
 from controlplane.base.request_errors import RequestError, Unavailable
 from controlplane.cluster.etcd.member_file import Membership
+from controlplane.etcd.client import EtcdClient
+from controlplane.etcd.endpoints import CredentialsSource, canonical_endpoint
+from controlplane.etcd.errors import StoreError
+from controlplane.etcd.membership import Member, MemberStatus, member_status
+from controlplane.etcd.snapshot import read_snapshot
 from controlplane.model.cards import ClusterSnapshot
 from controlplane.model.generations import GenerationTable
-from controlplane.store.client import EtcdClient
-from controlplane.store.endpoints import CredentialsSource, canonical_endpoint
-from controlplane.store.errors import StoreError
-from controlplane.store.membership import Member, MemberStatus, member_status
-from controlplane.store.snapshot import read_snapshot
 
 CALL_SECONDS = 1.0
 PROBE_SECONDS = 2.0

@@ -6,12 +6,12 @@ import asyncio
 
 from controlplane.base.backoff import Deadline
 from controlplane.base.logging import get_logger
-from controlplane.store.access import GUARD_KEY
-from controlplane.store.client import EtcdClient
-from controlplane.store.errors import Refusal, RequestRefused, StoreUnavailable
-from controlplane.store.lease import revoke_other_leases
-from controlplane.store.membership import Member, compact, defragment, disarm, list_alarms, member_status
-from controlplane.store.schema import LEADER_KEY
+from controlplane.etcd.access import GUARD_KEY
+from controlplane.etcd.client import EtcdClient
+from controlplane.etcd.errors import Refusal, RequestRefused, StoreUnavailable
+from controlplane.etcd.lease import revoke_other_leases
+from controlplane.etcd.membership import Member, compact, defragment, disarm, list_alarms, member_status
+from controlplane.etcd.schema import LEADER_KEY
 
 RESUME_SECONDS = 10.0
 RESUME_POLL_SECONDS = 0.1

@@ -11,13 +11,13 @@ import json
 import os
 import re
 import shutil
-import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
 from pathlib import Path
 from typing import Literal, Protocol
 
+from controlplane.base.child_guard import guard_prefix
 from controlplane.base.files import check_files, claim_files, sync_path
 from controlplane.base.logging import get_logger
 from controlplane.cluster.etcd.data_dir import claim_data_dir, claim_idle_data_dir
@@ -33,9 +33,6 @@ RESTORED_DIR = "member.restored"
 STOP_SECONDS = 3.0
 # Free space that a new member needs for its two preallocated WAL files, plus a margin.
 ARCHIVE_MIN_FREE_BYTES = 256 << 20
-
-_GUARD = Path(__file__).with_name("child_guard.py")
-
 
 _TAIL_BYTES = 256 << 10
 _FATAL_LEVELS = frozenset({"fatal", "panic", "dpanic"})
@@ -235,11 +232,10 @@ class ProcessRunner:
         program = await asyncio.to_thread(self._program)
         prepare_directories(config)
         self._log_dir, self._log_start = config.log_dir, log_size(config.log_dir / LOG_FILE)
-        guard = [sys.executable, "-I", "-S", "-B", str(_GUARD), str(os.getpid())]
         descriptor = os.open(config.log_dir / OUTPUT_FILE, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
         try:
             self._process = await asyncio.create_subprocess_exec(
-                *guard,
+                *guard_prefix(),
                 str(program),
                 *etcd_arguments(config),
                 stdin=asyncio.subprocess.DEVNULL,

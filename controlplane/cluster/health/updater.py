@@ -23,11 +23,11 @@ from controlplane.cluster.health.verdict import (
     stored_verdict,
 )
 from controlplane.cluster.monitoring.metric_sources import HostEndpoints, MetricSource, MetricsSnapshot
+from controlplane.etcd.client import EtcdClient
+from controlplane.etcd.election import Leadership
+from controlplane.etcd.writes import delete_health, write_health
 from controlplane.model.alarms import Alarm
 from controlplane.model.cards import CardRecord, ClusterSnapshot, Health, HealthRecord
-from controlplane.store.client import EtcdClient
-from controlplane.store.election import Leadership
-from controlplane.store.writes import delete_health, write_health
 
 # (host, device, serial). A replacement card under the same device name starts with no history.
 CardKey = tuple[str, str, str]

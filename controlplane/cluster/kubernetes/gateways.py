@@ -13,11 +13,11 @@ import re
 from collections.abc import Container, Mapping
 from dataclasses import dataclass
 
-from controlplane.base.kubernetes import KubernetesApi, KubernetesError
 from controlplane.base.request_errors import RequestError
-from controlplane.base.security import pki
-from controlplane.base.security.credentials import CA_FILE, CARD_KEY_FILE, CERTIFICATE_FILE, KEY_FILE
+from controlplane.cluster.kubernetes.api import KubernetesApi, KubernetesError
 from controlplane.cluster.security.issuer import Issuer
+from controlplane.security import pki
+from controlplane.security.credentials import CA_FILE, CARD_KEY_FILE, CERTIFICATE_FILE, KEY_FILE
 
 # The certificate name, including its prefix and number, must fit the 64 characters of an X.509 common name.
 _MAX_NAMESPACE_LENGTH = 48

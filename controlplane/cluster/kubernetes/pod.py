@@ -12,13 +12,11 @@ from dataclasses import dataclass, replace
 from akv.v1 import cluster_pb2
 from controlplane.base.addresses import HostPort
 from controlplane.base.files import write_atomically
-from controlplane.base.kubernetes import KubernetesApi, KubernetesError, Secret
 from controlplane.base.logging import get_logger
-from controlplane.base.nvme import new_card_key
 from controlplane.base.request_errors import PermissionDenied, RequestError
-from controlplane.base.security import pki
 from controlplane.base.tasks import until_first
 from controlplane.cluster.decision.formation import ClusterRecord, Found, Host, Join, Save, Wait, next_step
+from controlplane.cluster.kubernetes.api import KubernetesApi, KubernetesError, Secret
 from controlplane.cluster.kubernetes.gateways import GatewaySecrets
 from controlplane.cluster.membership import peer_client
 from controlplane.cluster.membership.bootstrap import ClusterJoiner
@@ -26,7 +24,9 @@ from controlplane.cluster.membership.local import LocalMember
 from controlplane.cluster.periodic import ChangeDetector, run_periodically
 from controlplane.cluster.security.host_credentials import HostCredentials
 from controlplane.cluster.settings import ClusterSettings
-from controlplane.store.errors import StoreError
+from controlplane.etcd.errors import StoreError
+from controlplane.model.nvme import new_card_key
+from controlplane.security import pki
 
 POLL_SECONDS = 1.0
 # Marker file that records that this pod has been in the cluster. The file is in the admin socket's directory,

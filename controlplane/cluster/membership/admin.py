@@ -36,17 +36,17 @@ from controlplane.cluster.membership.planner import removal_keeps_quorum
 from controlplane.cluster.membership.view import member_views
 from controlplane.cluster.security.issuer import revoke_access
 from controlplane.cluster.settings import HOST_NAME
+from controlplane.etcd import pki_records
+from controlplane.etcd.client import EtcdClient
+from controlplane.etcd.cluster_records import disable_host, forget_card, update_host
+from controlplane.etcd.codec import RecordError
+from controlplane.etcd.errors import OutcomeUnknown, StoreError, StoreUnavailable
+from controlplane.etcd.host_reports import read_reports
+from controlplane.etcd.membership import Member, list_members
+from controlplane.etcd.membership_records import JoinRecord, clear_join, read_join, write_join
+from controlplane.etcd.writes import delete_card
 from controlplane.model.alarms import Alarm, RejectedIdentities
 from controlplane.model.cards import ClusterSnapshot, HostRecord
-from controlplane.store import pki_records
-from controlplane.store.client import EtcdClient
-from controlplane.store.cluster_records import disable_host, forget_card, update_host
-from controlplane.store.codec import RecordError
-from controlplane.store.errors import OutcomeUnknown, StoreError, StoreUnavailable
-from controlplane.store.host_reports import read_reports
-from controlplane.store.membership import Member, list_members
-from controlplane.store.membership_records import JoinRecord, clear_join, read_join, write_join
-from controlplane.store.writes import delete_card
 
 POLL_SECONDS = 0.2
 RETRY_SECONDS = 10.0

@@ -13,7 +13,6 @@ from controlplane.base.addresses import HostPort, is_loopback
 from controlplane.base.backoff import Deadline
 from controlplane.base.logging import get_logger
 from controlplane.base.request_errors import DeadlineExceeded, InvalidRequest, RequestError, Unavailable
-from controlplane.base.security import pki
 from controlplane.base.tasks import cancel_and_wait
 from controlplane.cluster.etcd.connection import NO_QUORUM_REMEDY, EtcdConnection
 from controlplane.cluster.etcd.data_dir import check_data_dir
@@ -26,15 +25,16 @@ from controlplane.cluster.security.host_credentials import HostCredentials
 from controlplane.cluster.security.issuer import Issuer
 from controlplane.cluster.security.join_token import JoinToken, JoinTokenError, parse_join_token
 from controlplane.cluster.settings import ADDRESS_REMEDY, ClusterSettings
+from controlplane.etcd import kv, schema
+from controlplane.etcd.cluster_records import update_host
+from controlplane.etcd.codec import RecordError
+from controlplane.etcd.errors import StoreError
+from controlplane.etcd.host_reports import REPORTS_PREFIX
+from controlplane.etcd.membership_records import JOINS_PREFIX
+from controlplane.etcd.writes import create_cluster
 from controlplane.model.cards import ClusterConfig, HostRecord
 from controlplane.model.generations import next_generation
-from controlplane.store import kv, schema
-from controlplane.store.cluster_records import update_host
-from controlplane.store.codec import RecordError
-from controlplane.store.errors import StoreError
-from controlplane.store.host_reports import REPORTS_PREFIX
-from controlplane.store.membership_records import JOINS_PREFIX
-from controlplane.store.writes import create_cluster
+from controlplane.security import pki
 
 JOIN_SECONDS = 240.0
 JOIN_POLL_SECONDS = 0.5

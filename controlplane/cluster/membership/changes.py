@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from controlplane.base.logging import get_logger
 from controlplane.cluster.membership.planner import AddLearner, Change, Promote
-from controlplane.store.client import EtcdClient
-from controlplane.store.election import Leadership, LeadershipLost
-from controlplane.store.endpoints import canonical_endpoint
-from controlplane.store.errors import StoreError
-from controlplane.store.membership import Member, add_learner, move_raft_leader, promote_member, remove_member
-from controlplane.store.membership_records import JoinRecord, write_join
+from controlplane.etcd.client import EtcdClient
+from controlplane.etcd.election import Leadership, LeadershipLost
+from controlplane.etcd.endpoints import canonical_endpoint
+from controlplane.etcd.errors import StoreError
+from controlplane.etcd.membership import Member, add_learner, move_raft_leader, promote_member, remove_member
+from controlplane.etcd.membership_records import JoinRecord, write_join
 
 log = get_logger("membership")
 

@@ -14,9 +14,9 @@ from itertools import combinations
 import aiohttp
 
 from controlplane.base.http_connector import new_connector
-from controlplane.base.security.http_tls import HttpTls
-from controlplane.store.host_reports import HostReport
-from controlplane.store.membership import Member
+from controlplane.etcd.host_reports import HostReport
+from controlplane.etcd.membership import Member
+from controlplane.security.http_tls import HttpTls
 
 PROBE_SECONDS = 2.0
 

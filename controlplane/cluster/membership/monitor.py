@@ -15,13 +15,13 @@ from controlplane.cluster.etcd.connection import EtcdConnection
 from controlplane.cluster.etcd.member_file import Membership
 from controlplane.cluster.membership.connectivity import Reports, tolerated_failures
 from controlplane.cluster.membership.view import ClusterView, MemberState, Probe, cluster_releases
+from controlplane.etcd.election import read_leader
+from controlplane.etcd.errors import ETCD_PREFIX, StoreError
+from controlplane.etcd.host_reports import read_reports
+from controlplane.etcd.membership import Member, member_status, read_members
+from controlplane.etcd.membership_records import read_joins
 from controlplane.model.cards import ClusterSnapshot
 from controlplane.model.versions import ClusterReleases
-from controlplane.store.election import read_leader
-from controlplane.store.errors import ETCD_PREFIX, StoreError
-from controlplane.store.host_reports import read_reports
-from controlplane.store.membership import Member, member_status, read_members
-from controlplane.store.membership_records import read_joins
 
 # Long enough to outlast an etcd leader election.
 READ_SECONDS = 3.0

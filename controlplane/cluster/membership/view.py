@@ -10,11 +10,11 @@ from functools import cached_property
 from controlplane.cluster.etcd.member_file import Membership, PeerHost
 from controlplane.cluster.membership.connectivity import Reports, link_problem
 from controlplane.cluster.membership.planner import MemberView
+from controlplane.etcd.election import LeaderInfo
+from controlplane.etcd.membership import Member, MemberStatus
+from controlplane.etcd.membership_records import JoinRecord
 from controlplane.model.cards import ClusterSnapshot
 from controlplane.model.versions import ClusterReleases, HostRelease
-from controlplane.store.election import LeaderInfo
-from controlplane.store.membership import Member, MemberStatus
-from controlplane.store.membership_records import JoinRecord
 
 # Fraction of the newest Raft index that a learner must have applied. etcd uses the same ratio for promotion.
 CAUGHT_UP_RATIO = 0.9

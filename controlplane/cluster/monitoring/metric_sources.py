@@ -18,12 +18,12 @@ import aiohttp
 from prometheus_client.parser import text_string_to_metric_families
 
 from controlplane.base.addresses import AddressError, canonical_host
-from controlplane.base.card_cli import drive_error_text
 from controlplane.base.http_connector import new_connector
-from controlplane.base.security.credentials import CredentialsError
-from controlplane.base.security.http_tls import HttpTls
-from controlplane.base.security.pki import server_name
 from controlplane.cluster.monitoring.scrape_config import CARD_JOB, PING_JOB
+from controlplane.health.card_cli import drive_error_text
+from controlplane.security.credentials import CredentialsError
+from controlplane.security.http_tls import HttpTls
+from controlplane.security.pki import server_name
 
 STATUS_METRIC = "xdp_service_status"
 DRIVE_METRIC = "xdp_drive_failed"

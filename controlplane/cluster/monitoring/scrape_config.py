@@ -14,13 +14,13 @@ from pathlib import Path
 from controlplane.base.addresses import AddressError, canonical_address, is_ip_address
 from controlplane.base.files import claim_files, write_atomically
 from controlplane.base.logging import get_logger
-from controlplane.base.ping_targets import PingTarget, PingTargetsError, encode_targets, ping_targets
-from controlplane.base.security.credentials import CredentialFiles
-from controlplane.base.security.exporter_tls import exporter_ca_path
-from controlplane.base.security.pki import HOST_DNS_NAME
 from controlplane.cluster.periodic import ChangeDetector
 from controlplane.cluster.settings import ClusterSettings
+from controlplane.exporters.ping_targets import PingTarget, PingTargetsError, encode_targets, ping_targets
 from controlplane.model.cards import ClusterSnapshot, HostRecord
+from controlplane.security.credentials import CredentialFiles
+from controlplane.security.exporter_tls import exporter_ca_path
+from controlplane.security.pki import HOST_DNS_NAME
 
 CARD_JOB, PING_JOB = "akv-cards", "akv-ping"
 CONFIG_FILE = "prometheus.yml"

@@ -16,8 +16,6 @@ from dataclasses import replace
 from pathlib import Path
 
 from akv.v1 import recovery_pb2 as pb
-from controlplane.base import backup_archive
-from controlplane.base.backup_archive import MAX_ARCHIVE_BYTES, SNAPSHOT_FILE, ArchiveError, Manifest
 from controlplane.base.files import replace_durably
 from controlplane.base.request_errors import (
     DeadlineExceeded,
@@ -26,8 +24,6 @@ from controlplane.base.request_errors import (
     RequestError,
     Unavailable,
 )
-from controlplane.base.security import pki
-from controlplane.base.security.credentials import CA_FILE
 from controlplane.cluster.etcd.connection import NO_QUORUM_REMEDY, require_cluster
 from controlplane.cluster.etcd.data_dir import claim_data_dir
 from controlplane.cluster.etcd.member_file import Membership, PeerHost
@@ -37,9 +33,13 @@ from controlplane.cluster.events import EventSink
 from controlplane.cluster.membership import peer_client
 from controlplane.cluster.membership.local import LocalMember
 from controlplane.cluster.membership.monitor import QuorumMonitor
+from controlplane.cluster.recovery import archive as backup_archive
+from controlplane.cluster.recovery.archive import MAX_ARCHIVE_BYTES, SNAPSHOT_FILE, ArchiveError, Manifest
 from controlplane.cluster.recovery.etcd_tools import restore_snapshot, save_snapshot
 from controlplane.cluster.security.host_credentials import CA_KEY_FILE, HostCredentials
 from controlplane.cluster.settings import ClusterSettings
+from controlplane.security import pki
+from controlplane.security.credentials import CA_FILE
 
 WORK_DIR = "recovery.tmp"
 START_SECONDS = 90.0

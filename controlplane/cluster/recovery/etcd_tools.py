@@ -8,10 +8,10 @@ from pathlib import Path
 
 from controlplane.base.bounded_command import CommandError, run_bounded
 from controlplane.base.request_errors import RequestError
-from controlplane.base.security.credentials import CredentialFiles
 from controlplane.cluster.etcd.binary import EtcdBinaryError, find_tool
 from controlplane.cluster.etcd.runner import NO_PROXY
 from controlplane.cluster.settings import MTLS, ClusterSettings
+from controlplane.security.credentials import CredentialFiles
 
 TOOL_SECONDS = 240.0
 MAX_OUTPUT_BYTES = 1 << 20

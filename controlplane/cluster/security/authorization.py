@@ -21,6 +21,7 @@ from google.protobuf.message import DecodeError
 from controlplane.base.backoff import Clock
 from controlplane.base.logging import LogRateLimiter, get_logger, repeat_field
 from controlplane.base.request_errors import (
+    HOST_METADATA,
     DeadlineExceeded,
     InvalidRequest,
     PermissionDenied,
@@ -28,12 +29,10 @@ from controlplane.base.request_errors import (
     ResourceExhausted,
     Unauthenticated,
 )
-from controlplane.base.security.pki import Identity, Role, expiry_of
-from controlplane.base.security.tls import LOCAL_ADMIN, NoPeerError, peer_certificate_pem, peer_identity
 from controlplane.cluster.security.quotas import MAX_OPEN_CALLS, MAX_REQUEST_BYTES, CallQuota
+from controlplane.security.pki import Identity, Role, expiry_of
+from controlplane.security.tls import LOCAL_ADMIN, NoPeerError, peer_certificate_pem, peer_identity
 
-# Trailing metadata key that names the host that returned an error.
-HOST_METADATA = "awide-host"
 MAX_SUMMARY = 400
 # Maximum duration of health watch and reflection streams.
 STREAM_SECONDS = 600.0

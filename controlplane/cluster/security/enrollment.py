@@ -27,11 +27,11 @@ from controlplane.base.http.messages import Handler, Request, Response, route
 from controlplane.base.http.server import serve_http
 from controlplane.base.logging import LogRateLimiter, get_logger, repeat_field
 from controlplane.base.request_errors import InvalidRequest, RequestError, Unavailable
-from controlplane.base.security import pki
-from controlplane.base.security.pki import HOST_DNS_NAME, Identity, PkiError, Role
 from controlplane.cluster.security.host_credentials import HostCredentials
 from controlplane.cluster.security.issuer import Issuer
 from controlplane.cluster.security.join_token import JoinToken
+from controlplane.security import pki
+from controlplane.security.pki import HOST_DNS_NAME, Identity, PkiError, Role
 
 CA_PATH, ENROLL_PATH, PREFLIGHT_PATH = "/v1/ca", "/v1/enroll", "/v1/preflight"
 CALL_SECONDS = 10.0

@@ -17,8 +17,12 @@ from controlplane.base.addresses import AddressError
 from controlplane.base.files import ForeignDataError, check_files, claim_files
 from controlplane.base.logging import get_logger
 from controlplane.base.request_errors import RequestError
-from controlplane.base.security import pki
-from controlplane.base.security.credentials import (
+from controlplane.cluster.periodic import ChangeDetector
+from controlplane.cluster.settings import MTLS, ClusterSettings
+from controlplane.etcd.endpoints import CredentialsSource
+from controlplane.model.alarms import CLOCK_WRONG, Alarm
+from controlplane.security import pki
+from controlplane.security.credentials import (
     CredentialFiles,
     Credentials,
     CredentialsError,
@@ -27,13 +31,9 @@ from controlplane.base.security.credentials import (
     write_credentials,
     write_file,
 )
-from controlplane.base.security.exporter_tls import write_exporter_credentials
-from controlplane.base.security.tls import ReloadingCredentials
-from controlplane.base.security.tls_channel import TLS_OPTIONS, channel_credentials, host_options
-from controlplane.cluster.periodic import ChangeDetector
-from controlplane.cluster.settings import MTLS, ClusterSettings
-from controlplane.model.alarms import CLOCK_WRONG, Alarm
-from controlplane.store.endpoints import CredentialsSource
+from controlplane.security.exporter_tls import write_exporter_credentials
+from controlplane.security.tls import ReloadingCredentials
+from controlplane.security.tls_channel import TLS_OPTIONS, channel_credentials, host_options
 
 CA_KEY_FILE = "ca.key"
 CRL_FILE = "revoked.crl"

@@ -19,18 +19,18 @@ from controlplane.base.request_errors import (
     RequestError,
     Unavailable,
 )
-from controlplane.base.security import pki
-from controlplane.base.security.pki import Identity, PkiError, Role
 from controlplane.cluster.etcd.connection import EtcdConnection
 from controlplane.cluster.security.host_credentials import HostCredentials
 from controlplane.cluster.security.join_token import JoinToken
 from controlplane.cluster.settings import ClusterSettings
-from controlplane.store import pki_records
-from controlplane.store.access import GATEWAY_ROLE, ROOT_ROLE, add_user, enable_access_control, remove_user
-from controlplane.store.client import EtcdClient
-from controlplane.store.cluster_records import read_host, update_host
-from controlplane.store.errors import StoreError
-from controlplane.store.pki_records import NameRecord, TokenRecord
+from controlplane.etcd import pki_records
+from controlplane.etcd.access import GATEWAY_ROLE, ROOT_ROLE, add_user, enable_access_control, remove_user
+from controlplane.etcd.client import EtcdClient
+from controlplane.etcd.cluster_records import read_host, update_host
+from controlplane.etcd.errors import StoreError
+from controlplane.etcd.pki_records import NameRecord, TokenRecord
+from controlplane.security import pki
+from controlplane.security.pki import Identity, PkiError, Role
 
 TOKEN_SECONDS = 24 * 3600
 MAX_TOKEN_SECONDS = 30 * 24 * 3600

@@ -10,7 +10,7 @@ import time
 from collections import defaultdict
 
 from controlplane.base.request_errors import ResourceExhausted
-from controlplane.base.security.pki import Identity, Role
+from controlplane.security.pki import Identity, Role
 
 # Maximum calls, running or queued, per certificate name. A thousand gateways may share a name, and each
 # gateway has up to two calls open.

@@ -8,11 +8,11 @@ from pathlib import Path
 from controlplane.base.files import write_atomically
 from controlplane.base.logging import get_logger
 from controlplane.base.request_errors import RequestError
-from controlplane.base.security.credentials import CredentialFiles
 from controlplane.cluster.etcd.connection import EtcdConnection
 from controlplane.cluster.security.host_credentials import CRL_FILE, write_revocation_list
-from controlplane.store.errors import StoreError
-from controlplane.store.pki_records import read_name, read_names
+from controlplane.etcd.errors import StoreError
+from controlplane.etcd.pki_records import read_name, read_names
+from controlplane.security.credentials import CredentialFiles
 
 log = get_logger("pki")
 

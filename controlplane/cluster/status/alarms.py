@@ -3,38 +3,30 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
 from itertools import permutations
 
-from akv.v1 import cache_pb2
-from controlplane.base.nvme import MAX_CARD_LIMIT
-from controlplane.base.security.pki import Role
 from controlplane.cluster.etcd.connection import NO_QUORUM_REMEDY
 from controlplane.cluster.membership.connectivity import blocked_message, is_blocked, is_rejected
 from controlplane.cluster.membership.monitor import QuorumState
 from controlplane.cluster.membership.view import MemberState, cluster_releases
+from controlplane.etcd.pki_records import NameRecord
 from controlplane.model.alarms import (
-    AUTH_FAILED,
-    CONNECTION_LIMIT,
     DRIVE_FAILED,
     IDENTITY_CONFLICT,
-    INCOMPATIBLE_VERSION,
     LOSS,
     NOT_REACHED_SINCE,
-    SATURATED,
-    SLOW,
-    TLS_FAILED,
-    TLS_REMEDY,
     Alarm,
 )
 from controlplane.model.card_check import CardCheck
 from controlplane.model.cards import CardRecord, ClusterSnapshot, Health
 from controlplane.model.generations import MAX_RECORDS_PER_CERTIFICATE
+from controlplane.model.nvme import MAX_CARD_LIMIT
 from controlplane.model.observations import ActiveRecord, SnapshotIndex
 from controlplane.model.slots import plan_slots
 from controlplane.model.versions import refusal_alarm
-from controlplane.store.pki_records import NameRecord
+from controlplane.security.pki import Role
 
 # A certificate's renewal is overdue when only this fraction of its lifetime remains. Renewal normally starts
 # when a third remains.
@@ -179,54 +171,6 @@ def _no_slot_alarm(card: CardRecord, limit: int) -> Alarm:
     if limit < MAX_CARD_LIMIT:
         remedy = f"run clustercli cards limit {MAX_CARD_LIMIT}, or {remedy}"
     return Alarm("critical", "card-without-slot", card.xdp_serial, text, remedy)
-
-
-def gateway_alarms(serials: Iterable[str], faults: Mapping[str, Mapping[str, int]]) -> Iterator[Alarm]:
-    """Yield the warnings about cards that fail on the data path, which their exporters may not see.
-
-    Args:
-        serials: The cards to report on. Other serials are ignored, so that a gateway cannot create an
-            unlimited number of alarms.
-        faults: Number of gateways by serial and fault.
-    """
-    for serial in serials:
-        counts = dict(faults.get(serial, {}))
-        if saturated := counts.pop(SATURATED, 0):
-            text = f"gateways whose transfers queue for the card: {saturated}"
-            remedy = "check the throughput of the card's link and drive, or add cards"
-            yield Alarm("warning", "card-saturated", serial, text, remedy)
-        if slow := counts.pop(SLOW, 0):
-            text = f"gateways that find the card slow: {slow}"
-            remedy = "check the load on the card, its drive and link"
-            yield Alarm("warning", "card-slow", serial, text, remedy)
-        if counts:
-            listed = ", ".join(f"{count} ({fault})" for fault, count in sorted(counts.items()))
-            remedy = _unreachable_remedy(counts)
-            yield Alarm(
-                "warning", "card-unreachable", serial, f"gateways that cannot use the card: {listed}", remedy
-            )
-
-
-def _unreachable_remedy(faults: Mapping[str, int]) -> str:
-    if AUTH_FAILED in faults:
-        return (
-            "set dhchap_secret_file in each gateway.yaml to a copy of this host's AWC_DHCHAP_SECRET_FILE; if "
-            "the secrets match, check that no other process answers at the card's address, or list a "
-            "hardware card that cannot prove its identity in AWC_INSECURE_SKIP_VERIFY"
-        )
-    if TLS_FAILED in faults:
-        return TLS_REMEDY
-    if INCOMPATIBLE_VERSION in faults:
-        return f"see the alarm {INCOMPATIBLE_VERSION}"
-    if CONNECTION_LIMIT in faults:
-        return "raise the card's connection limit, which is --max-connections of a software card"
-    return "check the card, the network and the firewall for the card's port; the gateways' logs have details"
-
-
-def gateway_version_alarms(summary: cache_pb2.ReportSummary) -> Iterator[Alarm]:
-    """Yield the warnings about incompatible releases from the gateways' reports."""
-    for alarm in summary.version_alarms:
-        yield Alarm("warning", alarm.name, alarm.subject, alarm.text, alarm.remedy)
 
 
 def quota_alarms(names: Iterable[str]) -> Iterator[Alarm]:

@@ -37,7 +37,7 @@ struct Release {
 }
 
 // Returns a message of the form "REASON; FIX" if the releases of a gateway and a card are incompatible.
-// Returns nullopt if they are equal or adjacent, or if either is unknown. controlplane/base/compatibility.py
+// Returns nullopt if they are equal or adjacent, or if either is unknown. controlplane/model/compatibility.py
 // applies the same rule between hosts, and between a gateway's processes.
 [[nodiscard]] std::optional<std::string> refusal_between(Release gateway, Release card);
 

@@ -18,7 +18,7 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.base.nvme import new_card_key
+from controlplane.model.nvme import new_card_key
 from tests.hosts import HostNetwork, namespace_skip_reason
 from tests.support.blocks import MIB
 from tests.support.dataplane import Dataplane

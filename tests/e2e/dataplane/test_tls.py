@@ -21,8 +21,8 @@ from akv_client import Status
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-from controlplane.base.nvme import CardPath
 from controlplane.base.programs import find_program
+from controlplane.model.nvme import CardPath
 from tests.hosts import HostNetwork, NetHost, host_network, namespace_skip_reason
 from tests.support.backends import needs_spdk
 from tests.support.blocks import MIB, count_hits, random_keys, store_blocks, store_on_each_card

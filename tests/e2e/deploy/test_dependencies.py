@@ -16,7 +16,7 @@ import pytest
 from akv_client.compat.releases import TESTED_RELEASES
 from packaging.utils import canonicalize_name
 
-from bench.peers.install import engine_python
+from bench.rivals.install import engine_python
 from tests.support.paths import REPO_ROOT
 from tools.pack_build import NATIVE_PROGRAMS
 from tools.protogen import lower_bound

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 import yaml
 
-from akv.fleet.agent.settings import AgentConfig
 from controlplane.base.files import MARKER
 from controlplane.cluster.settings import load_settings
+from controlplane.fleet.agent.settings import AgentConfig
 from tests.support.installer import CONFIG, VENV, files, install, on_machine, run
 from tests.support.paths import REPO_ROOT
 from tests.support.server_drives import drive_file

@@ -12,7 +12,7 @@ from pathlib import Path
 import akv_client
 import pytest
 
-from controlplane.base.server_paths import ServerPaths
+from controlplane.gateway.server_paths import ServerPaths
 from tests.hosts import host_network
 from tests.support.akv_command import run_akv
 from tests.support.netns_cluster.fixture import REQUIRES_NETNS, ClusterFixture, empty_cluster

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from akv.fleet.agent.process_id import ProcessId, is_running
-from akv.fleet.agent.shards.state import ShardDir
 from akv.v1 import agent_pb2 as pb
 from akv.v1 import fleet_pb2
+from controlplane.fleet.agent.process_id import ProcessId, is_running
+from controlplane.fleet.agent.shards.state import ShardDir
 from tests.support.agents import write_config
 from tests.support.etcd import EtcdCluster
 from tests.support.fleet import SECONDS, FleetHost, leading
@@ -32,7 +32,7 @@ def start_agent() -> Iterator[StartAgent]:
         def start(folder: Path, host: FleetHost) -> Program:
             config = write_config(folder, "gpu-1", host.api)
             stack.callback(kill_shards, folder / "state" / "shards")
-            command = python_module("akv.fleet.agent", "--config", str(config))
+            command = python_module("controlplane.fleet.agent", "--config", str(config))
             return stack.enter_context(Program(command, name=folder.name))
 
         yield start

@@ -19,7 +19,7 @@ import pytest
 import pytest_asyncio
 import structlog
 
-from controlplane.base.security.pki import Role
+from controlplane.security.pki import Role
 from tests.support import perftest
 from tests.support.addresses import LoopbackNet
 from tests.support.agents import agent, write_config

@@ -54,7 +54,7 @@ class FleetFixture:
         keys = {f"cluster_{key}": str(pki / f"{key}.pem") for key in ("ca", "cert", "key")}
         hosts = ",".join(host.api for host in self.hosts)
         config = write_config(self.folder / node, node, hosts, address=self.net.host(100 + number), **keys)
-        command = python_module("akv.fleet.agent", "--config", str(config))
+        command = python_module("controlplane.fleet.agent", "--config", str(config))
         self.agents[node] = Program(command, name=node)
 
     def live_host(self) -> ClusterHost:

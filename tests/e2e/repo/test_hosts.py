@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from akv.fleet.agent.process_id import identify
+from controlplane.fleet.agent.process_id import identify
 from tests.hosts import HostNetwork, NetHost, host_network
 from tests.support.netns_cluster.fixture import REQUIRES_NETNS
 from tests.support.procs import START, Program, python_environment, wait_until

@@ -14,9 +14,9 @@ import akv_client
 import psutil
 import pytest
 
-from akv.server.automatic import watcher
-from akv.server.automatic.protocol import has_engines
-from controlplane.base.server_paths import is_serving
+from controlplane.gateway.server_paths import is_serving
+from controlplane.server.automatic import watcher
+from controlplane.server.automatic.protocol import has_engines
 from tests.support.akv_command import START_TIMEOUT
 from tests.support.blocks import count_hits, store_blocks
 from tests.support.ordinary_user import ENGINE, JOB, SMALL, User

@@ -13,9 +13,9 @@ from pathlib import Path
 import akv_client
 import pytest
 
-from akv.server.drive_plan import CARD_FILE
 from controlplane.base.programs import find_program
-from controlplane.base.server_paths import ServerPaths
+from controlplane.gateway.server_paths import ServerPaths
+from controlplane.server.drives.plan import CARD_FILE
 from tests.support.akv_command import START_TIMEOUT, start_akv
 from tests.support.blocks import count_hits, store_blocks
 from tests.support.prerequisites import unavailable

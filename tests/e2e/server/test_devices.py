@@ -15,12 +15,12 @@ from pathlib import Path
 
 import pytest
 
-from akv.server.drive_access import NODES, LocalDrives, Request
-from akv.server.drive_list import choose_cards
-from akv.server.drive_plan import CardSpec
-from akv.server.errors import ServerError
-from akv.server.inspection import inspect_drive
 from bench.drives import loop_device, sparse_file
+from controlplane.server.drives.access import NODES, LocalDrives, Request
+from controlplane.server.drives.inspection import inspect_drive
+from controlplane.server.drives.listing import choose_cards
+from controlplane.server.drives.plan import CardSpec
+from controlplane.server.errors import ServerError
 from tests.support.akv_command import run_akv
 from tests.support.loop_devices import write_at
 from tests.support.server_drives import drive_file, find_drives, found_paths, start_cards

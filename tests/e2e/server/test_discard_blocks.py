@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from akv.server.drive_list import UNAVAILABLE_FILE
-from controlplane.base.server_paths import ServerPaths, is_serving
+from controlplane.gateway.server_paths import ServerPaths, is_serving
+from controlplane.server.drives.listing import UNAVAILABLE_FILE
 from tests.formats import card, clears
 from tests.support.addresses import LoopbackNet
 from tests.support.akv_command import START_TIMEOUT, start_akv
@@ -325,7 +325,11 @@ def test_cluster_learns_of_a_refused_change_and_its_host_keeps_running_beside_a_
 @pytest.mark.root
 @pytest.mark.parametrize("command", ['exec "$@"', '"$@"; exit'], ids=["first-process", "behind-a-shell"])
 def test_command_of_a_container_is_unattended(user: ServerUser, command: str) -> None:
-    ask = (sys.executable, "-c", "from akv.server.unattended import is_unattended; print(is_unattended())")
+    ask = (
+        sys.executable,
+        "-c",
+        "from controlplane.server.unattended import is_unattended; print(is_unattended())",
+    )
     root = ServerUser(user.home, is_root=True)
     container = ("unshare", "--pid", "--fork", "--mount-proc", "sh", "-c", command, "sh")
     assert root.run(*container, *ask).stdout == "True\n"

@@ -17,7 +17,7 @@ import akv_client
 import pytest
 from akv_client.discovery import moved_socket
 
-from akv.server.card import CardHost
+from controlplane.server.card import CardHost
 from tests.support.akv_command import START_TIMEOUT
 from tests.support.blocks import count_hits, store_blocks
 from tests.support.ordinary_user import JOB, SMALL, User

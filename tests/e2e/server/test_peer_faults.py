@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from akv.server.peers.protocol import PEER_PORT
+from controlplane.server.peers.protocol import PEER_PORT
 from tests.hosts import namespace_skip_reason
 from tests.support.akv_command import START_TIMEOUT
 from tests.support.peers import Chat, PeerGroup, PeerServer, peer_group

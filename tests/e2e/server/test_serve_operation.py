@@ -16,7 +16,7 @@ import pytest
 
 from akv.cli.replay.replayer import Replayer
 from controlplane.base.programs import find_program, free_port
-from controlplane.base.server_paths import ServerPaths
+from controlplane.gateway.server_paths import ServerPaths
 from tests.support.akv_command import START_TIMEOUT, start_akv
 from tests.support.blocks import count_hits, random_keys, store_blocks
 from tests.support.procs import START, Program, python_environment, python_module

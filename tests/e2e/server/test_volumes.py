@@ -15,8 +15,8 @@ from pathlib import Path
 import akv_client
 import pytest
 
-from akv.server.drive_plan import CARD_FILE
-from controlplane.base.server_paths import ServerPaths
+from controlplane.gateway.server_paths import ServerPaths
+from controlplane.server.drives.plan import CARD_FILE
 from tests.support.akv_command import START_TIMEOUT, run_akv, start_akv
 from tests.support.blocks import count_hits, random_keys, store_blocks
 from tests.support.procs import START, wait_until

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from akv.server.drive_list import choose_cards
-from akv.server.errors import ServerError
+from controlplane.server.drives.listing import choose_cards
+from controlplane.server.errors import ServerError
 from tests.support import nvme_tcp as nvme
 from tests.support.addresses import LoopbackNet
 from tests.support.nvme_tcp import Host

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.base.backup_archive import verify_archive
+from controlplane.cluster.recovery.archive import verify_archive
 from tests.formats import backup, directory
 from tests.formats.recording import RECORDED, load
 from tests.support.addresses import LoopbackNet

@@ -11,7 +11,7 @@ import yaml
 
 from akv.cli.local.gateway import LocalGateway
 from bench.vllm.server import VllmServer, connector_config
-from controlplane.base.security.credentials import CredentialFiles
+from controlplane.security.credentials import CredentialFiles
 from tests.support.addresses import LoopbackNet
 from tests.support.backends import needs_spdk
 from tests.support.cluster_hosts import ClusterHost, cards_of, cli_json, cluster_hosts, get_cluster, join_all

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from akv_client import Status, connect, discovery
 
-from controlplane.base.server_paths import user_paths
+from controlplane.gateway.server_paths import user_paths
 from tests.support.dataplane import Dataplane
 from tests.support.procs import wait_until
 

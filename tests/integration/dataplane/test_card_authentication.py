@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.base.identify import CardIdentifier, IdentifyError, resolve_command
-from controlplane.base.nvme import CardPath, new_card_key
+from controlplane.health.identify import CardIdentifier, IdentifyError, resolve_command
+from controlplane.model.nvme import CardPath, new_card_key
 from tests.support.blocks import assert_round_trip
 from tests.support.dataplane import Dataplane, TestCard
 from tests.support.nvme_tcp import Queue

@@ -6,7 +6,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from controlplane.base.identify import DriveWrites, parse_identity, resolve_command
+from controlplane.health.identify import DriveWrites, parse_identity, resolve_command
 from tests.support.addresses import LoopbackNet, free_port
 from tests.support.blocks import MIB, count_hits, random_keys, store_blocks
 from tests.support.dataplane import Dataplane, TestCard

@@ -9,13 +9,13 @@ from pathlib import Path
 import psutil
 import pytest
 
-from akv.server import child
-from akv.server.card import CardHost
-from akv.server.drive_access import DrivesChangedError, LocalDrives, Request
-from akv.server.drive_list import MIN_CAPACITY, choose_cards
-from akv.server.drive_plan import CardSpec
-from akv.server.errors import ServerError
-from akv.server.saved_drives import DRIVES_FILE
+from controlplane.server import child
+from controlplane.server.card import CardHost
+from controlplane.server.drives.access import DrivesChangedError, LocalDrives, Request
+from controlplane.server.drives.listing import MIN_CAPACITY, choose_cards
+from controlplane.server.drives.plan import CardSpec
+from controlplane.server.drives.saved import DRIVES_FILE
+from controlplane.server.errors import ServerError
 from tests.support.akv_command import START_TIMEOUT
 from tests.support.server_drives import POLL_SECONDS, drive_file, start_cards, supervised, wait_outcome
 from tests.support.waiting import eventually

@@ -7,15 +7,15 @@ import os
 import time
 from pathlib import Path
 
-from akv.server.account import prepare_directories, prepare_state
-from akv.server.components import Server, ServerOptions
-from akv.server.drive_access import LocalDrives
-from akv.server.drive_list import MIN_CAPACITY, choose_cards
-from akv.server.health.alarms import list_alarms
-from akv.server.health.observer import observe
-from akv.server.modes import Standalone
-from controlplane.base.server_paths import ServerPaths
 from controlplane.base.tasks import cancel_and_wait
+from controlplane.gateway.server_paths import ServerPaths
+from controlplane.server.account import prepare_directories, prepare_state
+from controlplane.server.components import Server, ServerOptions
+from controlplane.server.drives.access import LocalDrives
+from controlplane.server.drives.listing import MIN_CAPACITY, choose_cards
+from controlplane.server.health.alarms import list_alarms
+from controlplane.server.health.observer import observe
+from controlplane.server.modes import Standalone
 from tests.support.akv_command import START_TIMEOUT
 
 POLL_SECONDS = 0.1

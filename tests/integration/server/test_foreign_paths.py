@@ -9,15 +9,15 @@ from pathlib import Path
 
 import pytest
 
-from akv.server.drive_files import open_drive
-from akv.server.drive_list import MIN_CAPACITY, choose_cards
-from akv.server.errors import ServerError
-from akv.server.inspection import inspect_drive, label_drive
-from akv.server.settings import SettingsSource
 from bench.drives import sparse_file
 from controlplane.base.config.errors import ConfigError
 from controlplane.base.programs import find_program
 from controlplane.base.trusted_paths import UntrustedPathError
+from controlplane.server.drives.files import open_drive
+from controlplane.server.drives.inspection import inspect_drive, label_drive
+from controlplane.server.drives.listing import MIN_CAPACITY, choose_cards
+from controlplane.server.errors import ServerError
+from controlplane.server.settings import SettingsSource
 from tests.support.akv_command import run_akv
 from tests.support.other_user import give_away
 from tests.support.server_drives import drive_file, find_drives, start_cards

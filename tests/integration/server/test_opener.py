@@ -15,11 +15,11 @@ import akv_client
 import psutil
 import pytest
 
-from akv.server.drive_access import LocalDrives, Request
-from akv.server.drive_list import MIN_CAPACITY, choose_cards
-from akv.server.errors import OpenerLostError, ServerError
-from akv.server.opener import RemoteDrives, serve_card
 from controlplane.base.tasks import cancel_and_wait
+from controlplane.server.drives.access import LocalDrives, Request
+from controlplane.server.drives.listing import MIN_CAPACITY, choose_cards
+from controlplane.server.drives.opener import RemoteDrives, serve_card
+from controlplane.server.errors import OpenerLostError, ServerError
 from tests.support.akv_command import START_TIMEOUT, processes_using, run_akv, start_akv, start_akv_as_nobody
 from tests.support.blocks import count_hits, store_blocks
 from tests.support.procs import START, wait_until
@@ -116,7 +116,7 @@ def test_only_the_opener_is_root_and_the_state_of_an_earlier_run_is_kept(
         processes = [process for process in psutil.process_iter(["uids"]) if process in family]
         [opener] = (process for process in processes if 0 in (process.info["uids"] or ()))
         assert f"Groups:\t{USER.pw_gid} \n" in Path(f"/proc/{main.pid}/status").read_text()
-        assert "akv.server.opener" in opener.cmdline()
+        assert "controlplane.server.drives.opener" in opener.cmdline()
         assert opener.net_connections("inet") == []
         assert not any(connection.laddr for connection in opener.net_connections("unix"))
         assert (short_path / "drives.json").stat().st_uid == 0

@@ -12,16 +12,16 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from akv.server.gateway import Gateway, storage_devices
-from akv.server.health.peers import sharing_alarms
-from akv.server.health.snapshot import SharingState
-from akv.server.peers.clears import own_clears, relayed_clears, select_clears
-from akv.server.peers.messages import Answer, Failure
-from akv.server.peers.protocol import read_answer
-from akv.server.peers.table import peer_devices, update_peers
 from akv.v1 import cluster_pb2
-from controlplane.base.config.gateway import load_gateway_config
-from controlplane.base.nvme import CardPath
+from controlplane.gateway.config.schema import load_gateway_config
+from controlplane.model.nvme import CardPath
+from controlplane.server.gateway import Gateway, storage_devices
+from controlplane.server.health.peers import sharing_alarms
+from controlplane.server.health.snapshot import SharingState
+from controlplane.server.peers.clears import own_clears, relayed_clears, select_clears
+from controlplane.server.peers.messages import Answer, Failure
+from controlplane.server.peers.protocol import read_answer
+from controlplane.server.peers.table import peer_devices, update_peers
 from dataplane._native import NamespaceTable
 from dataplane.generations import GenerationStore
 from tests.support.broken_peer import answer_fields

@@ -12,9 +12,14 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from akv.server.peers.messages import Answer, Failure, Inquiry
-from akv.server.peers.names import PeerNames
-from akv.server.peers.protocol import (
+from controlplane.base.addresses import HostPort
+from controlplane.base.http.messages import Handler, Request, Response
+from controlplane.base.http.server import serve_http
+from controlplane.base.tasks import cancel_and_wait
+from controlplane.base.version import package_version
+from controlplane.server.peers.messages import Answer, Failure, Inquiry
+from controlplane.server.peers.names import PeerNames
+from controlplane.server.peers.protocol import (
     MAX_ANSWER_BYTES,
     PATH,
     PEER_PORT,
@@ -22,12 +27,7 @@ from akv.server.peers.protocol import (
     ask,
     inquiry_handler,
 )
-from akv.server.peers.secret import PeerSecret
-from controlplane.base.addresses import HostPort
-from controlplane.base.http.messages import Handler, Request, Response
-from controlplane.base.http.server import serve_http
-from controlplane.base.tasks import cancel_and_wait
-from controlplane.base.version import package_version
+from controlplane.server.peers.secret import PeerSecret
 from tests.support.addresses import LoopbackNet
 from tests.support.akv_command import run_akv
 from tests.support.dns import FakeDns

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from akv.server.drive_list import unavailable_drives
-from akv.server.drive_plan import CARD_FILE
-from akv.server.errors import DriveUnavailableError
-from akv.server.prepare_node import Node, prepare_node
+from controlplane.server.drives.listing import unavailable_drives
+from controlplane.server.drives.plan import CARD_FILE
+from controlplane.server.errors import DriveUnavailableError
+from controlplane.server.prepare_node import Node, prepare_node
 
 # A device counts as usable, so the folders beside it are not awaited for ever.
 DEVICE = Path("/dev/nvme1n1")

@@ -11,21 +11,21 @@ from pathlib import Path
 import pytest
 import yaml
 
-from akv.server.account import prepare_directories
-from akv.server.budget import Machine
-from akv.server.components import Server, ServerOptions
-from akv.server.drive_access import LocalDrives
-from akv.server.drive_list import MIN_CAPACITY, choose_cards
-from akv.server.drive_plan import CardSpec
-from akv.server.errors import ServerError
-from akv.server.modes import choose_mode
-from akv.server.peers.discovery import PeerSettings
-from akv.server.peers.secret import PeerSecret
-from akv.server.service import configure_at_start
-from akv.server.settings import ClusterHost, SettingsSource
 from controlplane.base.addresses import parse_host_port
-from controlplane.base.config.gateway import ConfigError, GatewayConfig, load_gateway_config
-from controlplane.base.server_paths import ServerPaths
+from controlplane.gateway.config.schema import ConfigError, GatewayConfig, load_gateway_config
+from controlplane.gateway.server_paths import ServerPaths
+from controlplane.server.account import prepare_directories
+from controlplane.server.budget import Machine
+from controlplane.server.components import Server, ServerOptions
+from controlplane.server.drives.access import LocalDrives
+from controlplane.server.drives.listing import MIN_CAPACITY, choose_cards
+from controlplane.server.drives.plan import CardSpec
+from controlplane.server.errors import ServerError
+from controlplane.server.modes import choose_mode
+from controlplane.server.peers.discovery import PeerSettings
+from controlplane.server.peers.secret import PeerSecret
+from controlplane.server.service import configure_at_start
+from controlplane.server.settings import ClusterHost, SettingsSource
 from tests.support.addresses import LoopbackNet
 from tests.support.akv_command import run_akv
 from tests.support.gateway_yaml import DEVICE, changed
@@ -37,7 +37,7 @@ CLUSTER = ClusterHost("192.0.2.10", Path("/etc/card.secret"))
 
 @pytest.fixture
 def file(short_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.setattr("akv.server.settings.SYSTEM_CONFIG", short_path / "gateway.yaml")
+    monkeypatch.setattr("controlplane.server.settings.SYSTEM_CONFIG", short_path / "gateway.yaml")
     return short_path / "gateway.yaml"
 
 
@@ -153,7 +153,7 @@ async def test_cards_go_first_under_a_low_memory_limit(
     file: Path, cards: list[CardSpec], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     machine = Machine(cores=2, memory=512 << 20, memory_is_limited=True)
-    monkeypatch.setattr("akv.server.components.this_machine", lambda: machine)
+    monkeypatch.setattr("controlplane.server.components.this_machine", lambda: machine)
     file.write_text("cluster_hostname: storage-1")
     server = await configure(file, cards, CLUSTER)
     assert (len(server.cards), server.gateway) == (1, None)

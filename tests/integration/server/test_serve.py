@@ -17,9 +17,9 @@ from urllib.request import urlopen
 import akv_client
 import pytest
 
-from akv.server.drive_list import MIN_CAPACITY, choose_cards
 from controlplane.base.programs import find_program
-from controlplane.base.server_paths import ServerPaths, user_paths
+from controlplane.gateway.server_paths import ServerPaths, user_paths
+from controlplane.server.drives.listing import MIN_CAPACITY, choose_cards
 from tests.support.addresses import LoopbackNet
 from tests.support.akv_command import START_TIMEOUT, processes_using, run_akv, start_akv
 from tests.support.blocks import count_hits, store_blocks

@@ -27,7 +27,7 @@ for name in sys.argv[2:]:
     except UntrustedPathError:
         print(name)
 """
-DEFAULT_STATE = "from controlplane.base.server_paths import default_paths; print(default_paths().state)"
+DEFAULT_STATE = "from controlplane.gateway.server_paths import default_paths; print(default_paths().state)"
 
 
 def run(*command: object) -> subprocess.CompletedProcess[str]:

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from akv_client import Status
 
-from akv.server.saved_drives import DRIVES_FILE, load_drives
+from controlplane.server.drives.saved import DRIVES_FILE, load_drives
 from dataplane.saved_generations import GenerationsFile
 from tests.formats import card, clears, drives, recording, values, wire
 from tests.formats.__main__ import FORMATS, record

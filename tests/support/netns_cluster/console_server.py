@@ -15,11 +15,11 @@ import urllib.request
 from pathlib import Path
 from typing import Any
 
-from controlplane.base.security.credentials import CredentialFiles
-from controlplane.base.security.tls import ReloadingCredentials
-from controlplane.store import kv
-from controlplane.store.client import EtcdClient
-from controlplane.store.errors import OutcomeUnknown
+from controlplane.etcd import kv
+from controlplane.etcd.client import EtcdClient
+from controlplane.etcd.errors import OutcomeUnknown
+from controlplane.security.credentials import CredentialFiles
+from controlplane.security.tls import ReloadingCredentials
 from tests.support.cli import run_cli
 
 ETCD_SECONDS = 2.0

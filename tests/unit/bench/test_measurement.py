@@ -11,10 +11,10 @@ import pytest
 
 from bench.__main__ import SUITES, main
 from bench.measure import LruCache, shuffled
-from bench.peers.clients.base import CacheClient
-from bench.peers.install import run_command
-from bench.peers.worker import INTACT, MISS, WRONG, audit, measure, new_keys, transfer
 from bench.results import BenchmarkError, Result
+from bench.rivals.clients.base import CacheClient
+from bench.rivals.install import run_command
+from bench.rivals.worker import INTACT, MISS, WRONG, audit, measure, new_keys, transfer
 from bench.suites.eviction import optimal_hits
 
 SIZE, BATCH = 4096, 3

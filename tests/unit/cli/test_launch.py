@@ -14,7 +14,7 @@ import pytest
 
 from akv.cli.launch import container, gateway_socket
 from akv.cli.launch.gateway_socket import choose_gateway, find_gateway
-from controlplane.base.server_paths import ServerPaths
+from controlplane.gateway.server_paths import ServerPaths
 from tests.support.akv_command import run_akv
 
 Listen = Callable[[Path], socket.socket]

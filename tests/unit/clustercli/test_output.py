@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from akv.fleet.cli.commands import nodes
 from akv.v1 import cache_pb2, cluster_pb2
+from clustercli.fleet.commands import nodes
 from clustercli.output import escape_controls, escape_document, escape_log_line, to_document
 from clustercli.render import cache as render_cache
 from clustercli.render.status import GATEWAYS_UNKNOWN, alarms_table

@@ -9,8 +9,8 @@ import pytest
 
 from clustercli.main import hoist_global_options
 from clustercli.target import Target, TargetError, read_target
-from controlplane.base.security.credentials import CredentialFiles
-from controlplane.base.security.pki import Role
+from controlplane.security.credentials import CredentialFiles
+from controlplane.security.pki import Role
 from tests.support.cli import run_cli
 from tests.support.pki import TestAuthority
 

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from akv.v1.plan_pb2 import GenerationTable
-from controlplane.base.namespaces import Clear
 from controlplane.model.generations import next_generation
+from controlplane.model.namespace_names import Clear
 from dataplane._native import NamespaceTable
 from dataplane.generations import GenerationStore
 from dataplane.saved_generations import GENERATIONS_FILE, WATERMARK_FILE

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from structlog.testing import capture_logs
 
-from controlplane.base.config.gateway import GatewayConfig
+from controlplane.gateway.config.schema import GatewayConfig
 from controlplane.gateway.dataplane import plan_to_message
 from dataplane.resources import (
     MemoryBudgets,

@@ -22,7 +22,7 @@ METHODS = [
 ]
 UNARY = {method.name for method in METHODS if not (method.client_streaming or method.server_streaming)}
 # The services on port 5000. The dataplane's only caller sets its own deadlines.
-SERVICERS = ("controlplane/cluster", "akv/fleet/leader")
+SERVICERS = ("controlplane/cluster", "controlplane/fleet/leader")
 
 
 def sources(*folders: str) -> Iterator[Path]:

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from akv.server.budget import Machine, plan_budget
-from akv.server.errors import ServerError
 from controlplane.base.cgroups import cpu_limit
+from controlplane.server.budget import Machine, plan_budget
+from controlplane.server.errors import ServerError
 
 
 @pytest.mark.parametrize("memory", [2 << 30, 64 << 30, 2 << 40])

@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 from structlog.testing import capture_logs
 
-from akv.server import inspection
-from akv.server.drive_list import MIN_CAPACITY, choose_cards
-from akv.server.drive_plan import CARD_FILE
-from akv.server.errors import DriveUnavailableError, ServerError
 from bench.drives import sparse_file
+from controlplane.server.drives import inspection
+from controlplane.server.drives.listing import MIN_CAPACITY, choose_cards
+from controlplane.server.drives.plan import CARD_FILE
+from controlplane.server.errors import DriveUnavailableError, ServerError
 from tests.support.akv_command import run_akv
 from tests.support.loop_devices import write_at
 from tests.support.server_drives import drive_file, find_drives, found_paths

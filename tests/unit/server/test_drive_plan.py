@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from akv.server.drive_plan import CardSpec, Drive, Label, plan_cards
+from controlplane.server.drives.plan import CardSpec, Drive, Label, plan_cards
 
 
 def drive(name: str, capacity: int = 100, *, direct: bool = True) -> Drive:

@@ -8,18 +8,18 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 from structlog.testing import capture_logs
 
-from akv.server.card import DriveState
-from akv.server.health.alarms import list_alarms
-from akv.server.health.metrics import render_metrics
-from akv.server.health.monitor import AlarmLog
-from akv.server.health.peers import peer_state
-from akv.server.health.snapshot import CardState, GatewayState, SharingState, Snapshot
-from akv.server.peers.messages import Failure, PeerCard
-from akv.server.peers.table import Peer
 from akv.v1.dataplane_pb2 import CardStatus
-from controlplane.base.nvme import CardPath, DriveWarning
 from controlplane.exporters.card import CardCollector, Reading
 from controlplane.model.alarms import Alarm
+from controlplane.model.nvme import CardPath, DriveWarning
+from controlplane.server.card import DriveState
+from controlplane.server.health.alarms import list_alarms
+from controlplane.server.health.metrics import render_metrics
+from controlplane.server.health.monitor import AlarmLog
+from controlplane.server.health.peers import peer_state
+from controlplane.server.health.snapshot import CardState, GatewayState, SharingState, Snapshot
+from controlplane.server.peers.messages import Failure, PeerCard
+from controlplane.server.peers.table import Peer
 
 SERVING = CardState("A", None, None, [])
 SICK = CardState(

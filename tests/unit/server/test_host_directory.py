@@ -12,13 +12,13 @@ from pathlib import Path
 import pytest
 from akv_client import ClientConfig
 
-from akv.server import host_directory
-from akv.server.account import HOST_FILE
-from akv.server.drive_list import MIN_CAPACITY, choose_cards
-from akv.server.drive_plan import CARD_FILE
-from akv.server.errors import ServerError
-from akv.server.host_directory import adopt_idle_directory, heartbeat, refuse_other_host
-from controlplane.base.server_paths import SYSTEM_PATHS, ServerPaths, user_paths
+from controlplane.gateway.server_paths import SYSTEM_PATHS, ServerPaths, user_paths
+from controlplane.server import host_directory
+from controlplane.server.account import HOST_FILE
+from controlplane.server.drives.listing import MIN_CAPACITY, choose_cards
+from controlplane.server.drives.plan import CARD_FILE
+from controlplane.server.errors import ServerError
+from controlplane.server.host_directory import adopt_idle_directory, heartbeat, refuse_other_host
 
 MoveTo = Callable[[str], ServerPaths]
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from akv.server.health.local_io import check_local_reads, check_local_writes, worker_rate
 from akv.v1.dataplane_pb2 import CardStatus
-from controlplane.base.throughput import LOCAL_WORKER_RATE, WORKER_RATE
+from controlplane.gateway.throughput import LOCAL_WORKER_RATE, WORKER_RATE
+from controlplane.server.health.local_io import check_local_reads, check_local_writes, worker_rate
 from tests.support.paths import REPO_ROOT
 
 PROBLEMS = ["buffered", "no-locks", "refused", "stuck"]

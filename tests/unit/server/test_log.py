@@ -6,13 +6,13 @@ import sys
 
 import pytest
 
-from akv.server.log import LogLine, configure_log, relay
 from controlplane.base.logging import MAX_LOG_KEYS, get_logger
+from controlplane.server.log import LogLine, configure_log, relay
 from tests.support.procs import Program
 
 STRAY_OUTPUT = """
 import os, subprocess, warnings
-from akv.server.log import capture_output, configure_log
+from controlplane.server.log import capture_output, configure_log
 configure_log({"log_format": "json"}, is_single_server=True)
 with capture_output():
     os.write(2, b"native\\n")

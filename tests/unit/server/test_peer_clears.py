@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from akv.server.peers.clears import (
+from controlplane.model.namespace_names import MAX_NAME_BYTES, Clear, ClearTable
+from controlplane.server.peers.clears import (
     COMMON_CLEARS,
     MAX_ADOPTED_CLEARS,
     MAX_BACKLOG,
@@ -17,12 +18,11 @@ from akv.server.peers.clears import (
     relayed_clears,
     select_clears,
 )
-from akv.server.peers.discovery import MET_PEERS_FILE, PeerSettings
-from akv.server.peers.joining import GivenUpClears, StartingClears
-from akv.server.peers.messages import MAX_CLEARS, Answer
-from akv.server.peers.protocol import MAX_ANSWER_BYTES, read_answer
-from akv.server.peers.secret import PeerSecret
-from controlplane.base.namespaces import MAX_NAME_BYTES, Clear, ClearTable
+from controlplane.server.peers.discovery import MET_PEERS_FILE, PeerSettings
+from controlplane.server.peers.joining import GivenUpClears, StartingClears
+from controlplane.server.peers.messages import MAX_CLEARS, Answer
+from controlplane.server.peers.protocol import MAX_ANSWER_BYTES, read_answer
+from controlplane.server.peers.secret import PeerSecret
 from dataplane.saved_generations import GenerationsFile
 from tests.support.broken_peer import answer_fields
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from akv.server.peers.messages import Answer, PeerCard
-from akv.server.peers.reads import MAX_SOURCES, PeerReads
-from akv.server.peers.table import Peer
 from akv.v1.dataplane_pb2 import CardStatus, GetStatusResponse
-from controlplane.base.nvme import CardPath
-from controlplane.cluster.api.traffic_history import OTHER
+from controlplane.health.traffic_history import OTHER
+from controlplane.model.nvme import CardPath
+from controlplane.server.peers.messages import Answer, PeerCard
+from controlplane.server.peers.reads import MAX_SOURCES, PeerReads
+from controlplane.server.peers.table import Peer
 
 FIRST = "192.0.2.1"
 SECOND = "192.0.2.2"

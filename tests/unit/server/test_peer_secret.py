@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from akv.server.peers.secret import PeerSecret
+from controlplane.server.peers.secret import PeerSecret
 
 SECRET = b"0123456789abcdef0123456789abcdef"
 

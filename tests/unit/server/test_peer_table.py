@@ -6,13 +6,13 @@ from collections.abc import Collection, Sequence
 
 import pytest
 
-from akv.server.peers.callers import UNLISTED_SECONDS, UnlistedCallers
-from akv.server.peers.lookups import LookupHistory
-from akv.server.peers.messages import MAX_ADDRESSES, Answer, Failure, Inquiry, PeerCard
-from akv.server.peers.table import MAX_STRIKES, Peer, update_peers
 from akv.v1.dataplane_pb2 import CardStatus
-from controlplane.base.nvme import MAX_CARD_LIMIT, CardPath
-from controlplane.cluster.api.traffic_history import LATENCY_BOUNDS
+from controlplane.health.traffic_history import LATENCY_BOUNDS
+from controlplane.model.nvme import MAX_CARD_LIMIT, CardPath
+from controlplane.server.peers.callers import UNLISTED_SECONDS, UnlistedCallers
+from controlplane.server.peers.lookups import LookupHistory
+from controlplane.server.peers.messages import MAX_ADDRESSES, Answer, Failure, Inquiry, PeerCard
+from controlplane.server.peers.table import MAX_STRIKES, Peer, update_peers
 
 DOWN = Failure("peer-down", "", "")
 PATHS = frozenset([CardPath("tcp", "192.0.2.1", "4420")])

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from akv.server.settings import ClusterHost, SettingsSource
+from controlplane.cluster.settings import read_card_settings
+from controlplane.server.settings import SettingsSource
 from tests.support.akv_command import run_akv
 
 
@@ -54,7 +55,7 @@ def test_cards_take_the_cluster_services_address_despite_its_other_mistakes(
     text: str, tmp_path: Path
 ) -> None:
     (tmp_path / "awide-cluster.env").write_text(f"{text}\nAWC_DHCHAP_SECRET_FILE=/secret\nAWC_TYPO=1\n")
-    assert ClusterHost.read(tmp_path) == ClusterHost("192.0.2.7", Path("/secret"))
+    assert read_card_settings(tmp_path) == ("192.0.2.7", Path("/secret"))
 
 
 def test_variables_override_the_cluster_services_files(
@@ -63,4 +64,4 @@ def test_variables_override_the_cluster_services_files(
     (tmp_path / "awide-cluster.env").write_text("AWC_ADDRESS=192.0.2.7\nAWC_DHCHAP_SECRET_FILE=/secret\n")
     monkeypatch.setenv("AWC_LISTEN_ADDRESS", "2001:db8::1")
     monkeypatch.setenv("AWC_DHCHAP_SECRET_FILE", "")
-    assert ClusterHost.read(tmp_path) == ClusterHost("2001:db8::1", Path("/secret"))
+    assert read_card_settings(tmp_path) == ("2001:db8::1", Path("/secret"))

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from akv.server.validation import Baseline, require_runnable
 from controlplane.base.config.errors import ConfigError
-from controlplane.base.server_paths import ServerPaths
+from controlplane.gateway.server_paths import ServerPaths
+from controlplane.server.validation import Baseline, require_runnable
 
 MAP_NORESERVE = 0x4000  # The mapping succeeds even if the host has no hugepages.
 MFD_HUGETLB = 4

@@ -13,14 +13,15 @@ from typing import Any, NoReturn
 
 import pytest
 
-from akv.server import account, drive_list
-from akv.server.account import prepare_state
-from akv.server.drive_files import TRUST_VARIABLE
-from akv.server.drive_list import MIN_CAPACITY, choose_cards
-from akv.server.drive_plan import CARD_FILE, CardSpec, Drive, disk_share
-from akv.server.errors import ServerError
-from controlplane.base.server_paths import ServerPaths
 from controlplane.base.trusted_paths import UntrustedPathError
+from controlplane.gateway.server_paths import ServerPaths
+from controlplane.server import account
+from controlplane.server.account import prepare_state
+from controlplane.server.drives import listing as drive_list
+from controlplane.server.drives.files import TRUST_VARIABLE
+from controlplane.server.drives.listing import MIN_CAPACITY, choose_cards
+from controlplane.server.drives.plan import CARD_FILE, CardSpec, Drive, disk_share
+from controlplane.server.errors import ServerError
 from tests.support.akv_command import run_akv
 from tests.support.server_drives import drive_file, found_paths, start_cards
 from tests.support.volume import NetworkVolume

@@ -42,7 +42,7 @@ lowered.
 {{/*
 Takes (list ROOT AUTO), and returns the number of workers to budget for. For `thread_pool_size: auto`, the result
 is AUTO, or 4 with SPDK. At run time, `auto` selects up to 32 workers, or up to 4 with little memory or with SPDK
-(controlplane/base/config/gateway.py).
+(controlplane/gateway/config/schema.py).
 */}}
 {{- define "akv.dataplane.workers" -}}
 {{- $size := (first .).Values.gateway.config.thread_pool_size | default 1 }}

@@ -59,7 +59,7 @@ spec:
   initContainers:
     - name: wait-for-drives
       {{- include "akv.container" (list . $server.image) | nindent 6 }}
-      command: [python, -m, akv.server.prepare_node]
+      command: [python, -m, controlplane.server.prepare_node]
       args:
         - --root=/node
         - --runtime={{ $runtimePath }}

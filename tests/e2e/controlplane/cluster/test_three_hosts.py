@@ -14,9 +14,9 @@ import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
+from controlplane.etcd.client import EtcdClient
+from controlplane.etcd.snapshot import read_snapshot
 from controlplane.model.cards import ClusterSnapshot
-from controlplane.store.client import EtcdClient
-from controlplane.store.snapshot import read_snapshot
 from tests.support.addresses import LoopbackNet
 from tests.support.cli import run_cli
 from tests.support.cluster_hosts import (

@@ -12,28 +12,28 @@ from pathlib import Path
 import pytest
 from google.protobuf.json_format import MessageToJson
 
-from akv.fleet.agent.engines.environment import MANIFEST, DesiredEngine, Environment
-from akv.fleet.agent.files import DocumentError, read_document
-from akv.fleet.agent.launcher import WaitingStart, WaitingStartStore
-from akv.fleet.agent.process_id import ProcessId
-from akv.fleet.agent.settings import AgentConfig
-from akv.fleet.agent.shards.spec import ShardSpec
-from akv.fleet.agent.shards.state import INTENT, SPEC, STATE, Intent, ShardDir, ShimState
-from akv.fleet.agent.state import FILE, AgentState
 from controlplane.base.config.errors import ConfigError
-from controlplane.base.config.gateway import load_gateway_config
-from controlplane.base.config.namespace_secrets import load_namespace_secrets
-from controlplane.base.ping_targets import PingTarget, PingTargetsError, encode_targets, parse_targets
-from controlplane.base.ping_targets import ping_targets as targets_of
-from controlplane.base.security import pki
-from controlplane.base.security.credentials import CredentialsError, read_private, write_file
-from controlplane.base.security.pki import Role
 from controlplane.cluster.etcd.runner import read_exit_reason
 from controlplane.cluster.monitoring.scrape_config import write_changed
 from controlplane.cluster.settings import load_settings
+from controlplane.exporters.ping_targets import PingTarget, PingTargetsError, encode_targets, parse_targets
+from controlplane.exporters.ping_targets import ping_targets as targets_of
+from controlplane.fleet.agent.engines.environment import MANIFEST, DesiredEngine, Environment
+from controlplane.fleet.agent.files import DocumentError, read_document
+from controlplane.fleet.agent.launcher import WaitingStart, WaitingStartStore
+from controlplane.fleet.agent.process_id import ProcessId
+from controlplane.fleet.agent.settings import AgentConfig
+from controlplane.fleet.agent.shards.spec import ShardSpec
+from controlplane.fleet.agent.shards.state import INTENT, SPEC, STATE, Intent, ShardDir, ShimState
+from controlplane.fleet.agent.state import FILE, AgentState
+from controlplane.gateway.config.namespace_secrets import load_namespace_secrets
+from controlplane.gateway.config.schema import load_gateway_config
 from controlplane.gateway.dataplane import plan_to_message
 from controlplane.gateway.saved_plan import PLAN_FILE
 from controlplane.gateway.state import PIN_FILE, StateDir
+from controlplane.security import pki
+from controlplane.security.credentials import CredentialsError, read_private, write_file
+from controlplane.security.pki import Role
 from dataplane.host import HOST_UUID_FILE, host_uuid
 from tests.support.addresses import LoopbackNet
 from tests.support.dataplane import make_plan

@@ -9,10 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.base.security.credentials import CredentialFiles
-from controlplane.base.security.exporter_tls import exporter_ca_path, scraper_tls, write_exporter_credentials
-from controlplane.base.security.pki import Role
-from controlplane.cluster.doctor.findings import Finding
 from controlplane.cluster.doctor.local_checks import check_exporter
 from controlplane.cluster.monitoring.metric_sources import (
     ExporterSource,
@@ -27,6 +23,10 @@ from controlplane.cluster.monitoring.scrape_config import (
     scrape_files,
     write_changed,
 )
+from controlplane.health.findings import Finding
+from controlplane.security.credentials import CredentialFiles
+from controlplane.security.exporter_tls import exporter_ca_path, scraper_tls, write_exporter_credentials
+from controlplane.security.pki import Role
 from tests.support.addresses import LoopbackNet
 from tests.support.cluster_hosts import EXPORTER_PORT, ClusterHost, card
 from tests.support.pki import TestAuthority

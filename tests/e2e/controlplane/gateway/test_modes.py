@@ -16,7 +16,7 @@ import akv_client
 import yaml
 
 from akv.cli.local.gateway import GatewayMonitor
-from controlplane.base.security.pki import Role, create_authority, utc_now
+from controlplane.security.pki import Role, create_authority, utc_now
 from tests.support.addresses import LoopbackNet
 from tests.support.blocks import count_hits, store_blocks
 from tests.support.cli import run_cli

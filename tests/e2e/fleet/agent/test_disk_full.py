@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from akv.fleet.agent.shards.state import Phase, ShardDir
-from akv.fleet.agent.shards.supervisor import StartRejectedError
-from akv.fleet.agent.weights.fetch import FetchError, fetch, parse_source
+from controlplane.fleet.agent.shards.state import Phase, ShardDir
+from controlplane.fleet.agent.shards.supervisor import StartRejectedError
+from controlplane.fleet.agent.weights.fetch import FetchError, fetch, parse_source
 from tests.support.addresses import LoopbackNet
 from tests.support.shards import engine_spec, get, kill_shards, post, run_supervisor, wait_phase
 from tests.support.small_disk import Disk, small_disk

@@ -9,9 +9,9 @@ from pathlib import Path
 import psutil
 import pytest
 
-from akv.fleet.agent import connection
 from akv.v1 import agent_pb2 as pb
-from controlplane.base.security.pki import Role
+from controlplane.fleet.agent import connection
+from controlplane.security.pki import Role
 from tests.support.addresses import LoopbackNet
 from tests.support.agent_leader import run_leader
 from tests.support.agents import agent, write_config

@@ -14,10 +14,10 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from akv.fleet.leader.inventory.nodes import FleetTimeouts
 from akv.v1 import agent_pb2 as pb
 from akv.v1 import fleet_pb2
-from controlplane.base.security.pki import Role
+from controlplane.fleet.leader.inventory.nodes import FleetTimeouts
+from controlplane.security.pki import Role
 from tests.support.addresses import LoopbackNet
 from tests.support.agents import key_paths, write_config
 from tests.support.etcd import EtcdCluster
@@ -52,7 +52,7 @@ class FleetFixture:
         return write_config(self.base / node, node, hosts, **keys)
 
     def agent(self, config: Path) -> Program:
-        return Program(python_module("akv.fleet.agent", "--config", str(config)), name="akv-agent")
+        return Program(python_module("controlplane.fleet.agent", "--config", str(config)), name="akv-agent")
 
     async def shard(self, matches: Callable[[fleet_pb2.Shard], bool], description: str) -> fleet_pb2.Shard:
         """Wait until the leader lists a matching shard."""

@@ -17,9 +17,9 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from akv.fleet.leader.inventory.nodes import FleetTimeouts
 from akv.v1 import agent_pb2 as pb
 from akv.v1 import fleet_pb2
+from controlplane.fleet.leader.inventory.nodes import FleetTimeouts
 from tests.support.addresses import LoopbackNet
 from tests.support.agents import write_config
 from tests.support.etcd import EtcdCluster
@@ -46,7 +46,7 @@ class FleetFixture:
     agents: list[Program] = field(default_factory=list)
 
     def start_agent(self) -> Program:
-        program = Program(python_module("akv.fleet.agent", "--config", str(self.config)))
+        program = Program(python_module("controlplane.fleet.agent", "--config", str(self.config)))
         self.agents.append(program)
         return program
 

@@ -12,10 +12,10 @@ from typing import Any
 import grpc
 import pytest
 
-from akv.fleet.agent import inventory, service
-from akv.fleet.agent.engines.environment import DesiredEngine, Environment
-from akv.fleet.agent.shards import shard as shard_module
 from akv.v1 import agent_pb2 as pb
+from controlplane.fleet.agent import inventory, service
+from controlplane.fleet.agent.engines.environment import DesiredEngine, Environment
+from controlplane.fleet.agent.shards import shard as shard_module
 from tests.support.addresses import LoopbackNet, free_port
 from tests.support.agent_leader import Stream, run_leader
 from tests.support.agents import agent, write_config

@@ -12,7 +12,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from controlplane.apps.akv_exporter.main import main
-from controlplane.base.ping_targets import PingTarget, PingTargets, encode_targets
+from controlplane.exporters.ping_targets import PingTarget, PingTargets, encode_targets
 from controlplane.exporters.pinger import IcmpProbe
 from tests.support.addresses import LoopbackNet
 from tests.support.cli import run_main

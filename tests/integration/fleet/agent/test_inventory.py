@@ -12,8 +12,8 @@ from typing import Any
 import pynvml
 import pytest
 
-from akv.fleet.agent.engines.environment import DesiredEngine, Environment
 from akv.v1 import fleet_pb2
+from controlplane.fleet.agent.engines.environment import DesiredEngine, Environment
 from tests.support.addresses import LoopbackNet
 from tests.support.agents import agent, write_config
 from tests.support.etcd import EtcdCluster

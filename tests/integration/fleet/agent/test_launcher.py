@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from akv.fleet.agent.weights import fetch as fetch_module
 from akv.v1 import agent_pb2 as pb
 from controlplane.base.files import claim_directory
+from controlplane.fleet.agent.weights import fetch as fetch_module
 from tests.support.addresses import LoopbackNet, free_port
 from tests.support.agent_leader import Leader, Stream, run_leader
 from tests.support.agents import agent, write_config

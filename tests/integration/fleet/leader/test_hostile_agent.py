@@ -9,11 +9,11 @@ from typing import Any
 import grpc
 import pytest
 
-from akv.fleet.leader.inventory.nodes import FleetTimeouts
-from akv.fleet.leader.scheduler import lifecycle
 from akv.v1 import agent_pb2 as pb
 from akv.v1 import fleet_pb2
 from clustercli.output import to_document
+from controlplane.fleet.leader.inventory.nodes import FleetTimeouts
+from controlplane.fleet.leader.scheduler import lifecycle
 from tests.support.etcd import EtcdCluster
 from tests.support.fleet import SECONDS, FleetHost, leading
 from tests.support.fleet_steps import agent_of, apply, model, shards, wait_closed, wait_shard

@@ -7,11 +7,11 @@ import time
 import grpc
 import pytest
 
-from akv.fleet.leader.inventory.nodes import FleetTimeouts, NodeState
-from akv.fleet.leader.scheduler import node_exclusions
 from akv.v1 import agent_pb2 as pb
 from akv.v1 import fleet_pb2
-from controlplane.base.security.pki import Role
+from controlplane.fleet.leader.inventory.nodes import FleetTimeouts, NodeState
+from controlplane.fleet.leader.scheduler import node_exclusions
+from controlplane.security.pki import Role
 from tests.support.etcd import EtcdCluster
 from tests.support.fleet import SECONDS, FleetHost, RunningAgent
 from tests.support.fleet_steps import agent_of, apply, model, new_leader, wait_shard

@@ -10,7 +10,13 @@ import pytest
 import pytest_asyncio
 
 from akv.etcd import etcd_pb2 as etcd_pb
-from akv.fleet.catalogue import (
+from controlplane.etcd import kv, schema
+from controlplane.etcd.client import EtcdClient
+from controlplane.etcd.election import Leadership, LeadershipLost, campaign
+from controlplane.etcd.errors import OutcomeUnknown
+from controlplane.etcd.lease import Lease
+from controlplane.etcd.writes import fenced_txn
+from controlplane.fleet.catalogue import (
     Assignment,
     CatalogueError,
     ModelSpec,
@@ -19,14 +25,8 @@ from akv.fleet.catalogue import (
     Profile,
     check_model,
 )
-from akv.fleet.leader import store as fleet_store
-from akv.fleet.leader.store import DesiredEngine, FleetStore
-from controlplane.store import kv, schema
-from controlplane.store.client import EtcdClient
-from controlplane.store.election import Leadership, LeadershipLost, campaign
-from controlplane.store.errors import OutcomeUnknown
-from controlplane.store.lease import Lease
-from controlplane.store.writes import fenced_txn
+from controlplane.fleet.leader import store as fleet_store
+from controlplane.fleet.leader.store import DesiredEngine, FleetStore
 from tests.support.etcd import EtcdCluster
 
 PROFILE = Profile(

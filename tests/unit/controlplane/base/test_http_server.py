@@ -24,8 +24,8 @@ from controlplane.base.http.messages import (
     route,
 )
 from controlplane.base.http.server import MAX_HANDLERS, MAX_WAITING, Stage, serve_http
-from controlplane.base.security.http_tls import HttpTls
-from controlplane.base.security.pki import HOST_DNS_NAME, Role
+from controlplane.security.http_tls import HttpTls
+from controlplane.security.pki import HOST_DNS_NAME, Role
 from tests.support.pki import TestAuthority
 from tests.support.waiting import eventually
 

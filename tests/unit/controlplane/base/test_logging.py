@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.base.config.gateway import GatewayConfig
-from controlplane.base.config.reload import ConfigSource
 from controlplane.base.logging import REPEAT_BURST, LogFormat, configure_logging, get_logger
+from controlplane.gateway.config.reload import ConfigSource
+from controlplane.gateway.config.schema import GatewayConfig
 from tests.support.gateway_yaml import EXAMPLE_YAML
 
 pytestmark = pytest.mark.usefixtures("restore_logging")

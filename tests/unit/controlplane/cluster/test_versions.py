@@ -6,10 +6,10 @@ import pytest
 
 from akv.v1 import cache_pb2 as pb
 from akv.v1 import dataplane_pb2
-from controlplane.base.compatibility import refusal_between
 from controlplane.base.version import package_commit, package_version
-from controlplane.cluster.api.report_table import MAX_VERSION_ALARMS, ReportTable
 from controlplane.gateway.reporter import GatewayReporter
+from controlplane.health.report_table import MAX_VERSION_ALARMS, ReportTable
+from controlplane.model.compatibility import refusal_between
 from controlplane.model.namespaces import REPORT_TTL_SECONDS
 from controlplane.model.versions import ClusterReleases, HostRelease
 from tests.support.dataplane import make_plan

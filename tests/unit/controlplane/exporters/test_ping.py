@@ -8,7 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controlplane.base.ping_targets import (
+from controlplane.exporters.ping import PingCollector
+from controlplane.exporters.ping_targets import (
     PingTarget,
     PingTargets,
     PingTargetsError,
@@ -16,7 +17,6 @@ from controlplane.base.ping_targets import (
     parse_targets,
     ping_targets,
 )
-from controlplane.exporters.ping import PingCollector
 from controlplane.exporters.pinger import LossWindow, Pinger, PingOptions, ProbeError, TargetsFile
 from tests.support.dns import FakeDns
 

@@ -5,9 +5,9 @@ from collections.abc import AsyncIterator, Callable
 
 import pytest
 
-from controlplane.base.config.gateway import StorageDevice
 from controlplane.gateway import card_names
 from controlplane.gateway.card_names import CardResolver
+from controlplane.gateway.config.schema import StorageDevice
 from controlplane.gateway.control import plan_for_devices
 from controlplane.model.plan import GatewayPlan
 from tests.support.dns import FakeDns

@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from akv.v1 import plan_pb2
-from controlplane.base.nvme import CardPath
 from controlplane.gateway.dataplane import PlanError, plan_from_message, plan_to_message
+from controlplane.model.nvme import CardPath
 from controlplane.model.plan import GatewayPlan, PlannedCard, UnroutableReason
 from tests.support.gateway_plans import UUID, make_plan
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from controlplane.base.nvme import CardPath
 from controlplane.model.card_check import IdentifyResult, find_serial_conflict, verify_serial
 from controlplane.model.cards import CardRecord
 from controlplane.model.events import EVENTS_KEPT, EventDeduplicator, EventDetails
+from controlplane.model.nvme import CardPath
 
 ONE, TWO = CardPath("tcp", "127.0.0.1", "4420"), CardPath("tcp", "127.0.0.2", "4420")
 CARD = CardRecord("h1", "xdp0", "L0P0", "nqn.x", "", (ONE, TWO))

@@ -7,8 +7,8 @@ from dataclasses import dataclass, replace
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from controlplane.base.nvme import CardPath
 from controlplane.model.cards import ClusterSnapshot, Health, RegistryEntry
+from controlplane.model.nvme import CardPath
 from controlplane.model.slots import plan_slots
 from controlplane.model.view import GatewayView
 from tests.support.simulated_cluster import LIMITS, OTHER, UUID, Card, SimulatedCluster, texts

@@ -9,7 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from akv.etcd import etcd_pb2
-from controlplane.base.nvme import CardPath
+from controlplane.etcd import codec, schema
+from controlplane.etcd.snapshot import build_snapshot
 from controlplane.gateway.dataplane import plan_to_message
 from controlplane.model.cards import (
     CardRecord,
@@ -18,9 +19,8 @@ from controlplane.model.cards import (
     RegistryEntry,
     UnreadableRecord,
 )
+from controlplane.model.nvme import CardPath
 from controlplane.model.view import Decision, GatewayView
-from controlplane.store import codec, schema
-from controlplane.store.snapshot import build_snapshot
 from dataplane.plans import check_plan
 from tests.support.simulated_cluster import LIMITS, OTHER, UUID, SimulatedCluster, texts
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from akv.fleet.agent.access_checks import AccessChecks
-from akv.fleet.agent.shards.cgroups import Cgroups
+from controlplane.fleet.agent.access_checks import AccessChecks
+from controlplane.fleet.agent.shards.cgroups import Cgroups
 from tests.support.users import as_nobody
 
 

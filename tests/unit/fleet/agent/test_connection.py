@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from akv.fleet.agent import connection
-from akv.fleet.agent.connection import HostSelector
 from controlplane.base.addresses import parse_host_port
 from controlplane.base.backoff import Backoff
+from controlplane.fleet.agent import connection
+from controlplane.fleet.agent.connection import HostSelector
 
 
 def test_redirect_is_followed_once() -> None:

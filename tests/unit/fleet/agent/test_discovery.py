@@ -9,9 +9,11 @@ from pathlib import Path
 import pynvml
 import pytest
 
-from akv.fleet.agent.discovery import subnet_managers
-from akv.fleet.agent.discovery.gpus import GpuReader, pci_gpus, read_imex
-from akv.fleet.agent.discovery.host import (
+from akv.v1 import agent_pb2 as pb
+from controlplane.base.verbs import adapter_problems
+from controlplane.fleet.agent.discovery import subnet_managers
+from controlplane.fleet.agent.discovery.gpus import GpuReader, pci_gpus, read_imex
+from controlplane.fleet.agent.discovery.host import (
     memory_total,
     mount_of,
     mount_points,
@@ -20,15 +22,13 @@ from akv.fleet.agent.discovery.host import (
     read_load,
     read_storage,
 )
-from akv.fleet.agent.discovery.infiniband import (
+from controlplane.fleet.agent.discovery.infiniband import (
     assign_fabrics,
     read_ports,
     roce_v2_gid,
 )
-from akv.fleet.agent.fabric.bandwidth import PerftestOutputError, parse_bandwidth
-from akv.fleet.agent.ports import count_connections, is_listening
-from akv.v1 import agent_pb2 as pb
-from controlplane.base.verbs import adapter_problems
+from controlplane.fleet.agent.fabric.bandwidth import PerftestOutputError, parse_bandwidth
+from controlplane.fleet.agent.ports import count_connections, is_listening
 from tests.support.nvml import CLUSTER_UUID, QUERY_ERRORS, Gpu, install_driver
 from tests.support.paths import REPO_ROOT
 from tests.support.sysfs import infiniband, write_tree

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from akv.fleet.agent.doctor import check_hugepages, check_memlock, check_mtu, check_rdma
-from akv.fleet.agent.fabric.bandwidth import BandwidthTestError, parse_iperf
-from akv.fleet.agent.fabric.scan import ScanError, parse_topology
 from akv.v1 import agent_pb2 as pb
+from controlplane.fleet.agent.doctor import check_hugepages, check_memlock, check_mtu, check_rdma
+from controlplane.fleet.agent.fabric.bandwidth import BandwidthTestError, parse_iperf
+from controlplane.fleet.agent.fabric.scan import ScanError, parse_topology
 from tests.support.sysfs import write_tree
 
 SWITCH = 'Switch\t8 "S-0000000000200000"\t\t# "MF0;leaf:MQM9700/U1" enhanced port 0 lid 2 lmc 0\n'

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from akv.fleet.agent.heartbeat import build_heartbeat, must_register, reported_after
 from akv.v1 import agent_pb2 as pb
+from controlplane.fleet.agent.heartbeat import build_heartbeat, must_register, reported_after
 
 LOAD = pb.NodeLoad(cpu_count=4)
 

@@ -7,8 +7,8 @@ import threading
 
 import pytest
 
-from akv.fleet.agent import inventory
-from akv.fleet.agent.inventory import Collector, Sampler
+from controlplane.fleet.agent import inventory
+from controlplane.fleet.agent.inventory import Collector, Sampler
 from tests.support.waiting import eventually
 
 

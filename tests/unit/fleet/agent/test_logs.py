@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from akv.fleet.agent.logs import RotatingLog, read_log
+from controlplane.fleet.agent.logs import RotatingLog, read_log
 
 
 def test_a_log_rotates_and_reads_in_order(tmp_path: Path) -> None:

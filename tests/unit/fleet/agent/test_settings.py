@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 import yaml
 
-from akv.fleet.agent.main import main
-from akv.fleet.agent.settings import AgentConfig
 from controlplane.base.config.errors import ConfigError
-from controlplane.base.security.pki import Role
+from controlplane.fleet.agent.main import main
+from controlplane.fleet.agent.settings import AgentConfig
+from controlplane.security.pki import Role
 from tests.support.pki import TestAuthority
 
 LOOPBACK = {

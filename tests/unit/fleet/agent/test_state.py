@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from akv.fleet.agent import state as state_module
-from akv.fleet.agent.files import DocumentError, read_document, write_document
-from akv.fleet.agent.state import AgentState, StateError
+from controlplane.fleet.agent import state as state_module
+from controlplane.fleet.agent.files import DocumentError, read_document, write_document
+from controlplane.fleet.agent.state import AgentState, StateError
 
 
 @dataclass

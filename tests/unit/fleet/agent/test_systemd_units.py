@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import yaml
 
-from akv.fleet.agent.settings import AgentConfig
+from controlplane.fleet.agent.settings import AgentConfig
 from tests.support.paths import REPO_ROOT
 
 DEPLOY = REPO_ROOT / "deploy"

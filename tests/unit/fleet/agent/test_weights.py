@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from akv.fleet.agent.launcher import paths_in
-from akv.fleet.agent.weights import removal, roots
-from akv.fleet.agent.weights.removal import RemovalError, empty_trash, remove_weights
-from akv.fleet.agent.weights.roots import WeightRoot, read_weights, resolve_roots, size_of
+from controlplane.fleet.agent.launcher import paths_in
+from controlplane.fleet.agent.weights import removal, roots
+from controlplane.fleet.agent.weights.removal import RemovalError, empty_trash, remove_weights
+from controlplane.fleet.agent.weights.roots import WeightRoot, read_weights, resolve_roots, size_of
 
 PROC = Path("/proc")
 

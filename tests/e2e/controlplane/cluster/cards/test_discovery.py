@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from clustercli.call import CallError
-from controlplane.base.identify import resolve_command
+from controlplane.health.identify import resolve_command
 from tests.support.addresses import LoopbackNet
 from tests.support.cli import run_cli
 from tests.support.cluster_hosts import (

@@ -10,8 +10,8 @@ from pathlib import Path
 
 from controlplane.cluster.etcd.binary import find_etcd
 from controlplane.cluster.etcd.runner import EtcdConfig, EtcdExit, ExitCause, ProcessRunner, classify_exit
-from controlplane.store import kv
-from controlplane.store.client import EtcdClient
+from controlplane.etcd import kv
+from controlplane.etcd.client import EtcdClient
 from tests.support.addresses import LoopbackNet
 
 PAGE = 4096

@@ -9,11 +9,11 @@ from functools import partial
 from pathlib import Path
 from uuid import uuid4
 
-from controlplane.base.security.credentials import CredentialFiles
-from controlplane.base.security.tls import ReloadingCredentials
-from controlplane.store import kv
-from controlplane.store.client import EtcdClient
-from controlplane.store.errors import OutcomeUnknown, StoreUnavailable
+from controlplane.etcd import kv
+from controlplane.etcd.client import EtcdClient
+from controlplane.etcd.errors import OutcomeUnknown, StoreUnavailable
+from controlplane.security.credentials import CredentialFiles
+from controlplane.security.tls import ReloadingCredentials
 from tests.support.addresses import LoopbackNet
 from tests.support.cli import run_cli
 from tests.support.cluster_hosts import (

@@ -10,13 +10,13 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 from controlplane.base.addresses import parse_host_port
-from controlplane.gateway.members import MemberSource
-from controlplane.gateway.reader import ClusterReader
+from controlplane.cluster.gateway.members import MemberSource
+from controlplane.cluster.gateway.reader import ClusterReader
+from controlplane.etcd import kv
+from controlplane.etcd.client import EtcdClient
+from controlplane.etcd.errors import OutcomeUnknown, StoreUnavailable
 from controlplane.model.debounce import PollLimits
 from controlplane.model.view import GatewayView
-from controlplane.store import kv
-from controlplane.store.client import EtcdClient
-from controlplane.store.errors import OutcomeUnknown, StoreUnavailable
 from tests.support.addresses import LoopbackNet
 from tests.support.cli import run_program
 from tests.support.cluster_hosts import (

@@ -19,15 +19,15 @@ import pytest
 
 from akv.v1 import cache_pb2, cache_pb2_grpc, cluster_pb2, cluster_pb2_grpc
 from controlplane.base.files import MARKER
-from controlplane.base.security import pki, tls, tls_channel
-from controlplane.base.security.credentials import CredentialFiles
-from controlplane.base.security.pki import Role
 from controlplane.cluster.security.enrollment import enroll
 from controlplane.cluster.security.join_token import parse_join_token
-from controlplane.store import kv, schema
-from controlplane.store.client import EtcdClient
-from controlplane.store.errors import Refusal, RequestRefused
-from controlplane.store.snapshot import PREFIXES, read_snapshot
+from controlplane.etcd import kv, schema
+from controlplane.etcd.client import EtcdClient
+from controlplane.etcd.errors import Refusal, RequestRefused
+from controlplane.etcd.snapshot import PREFIXES, read_snapshot
+from controlplane.security import pki, tls, tls_channel
+from controlplane.security.credentials import CredentialFiles
+from controlplane.security.pki import Role
 from tests.support.addresses import LoopbackNet
 from tests.support.cli import Outcome, run_cli
 from tests.support.cluster_hosts import (

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.base.security import pki
-from controlplane.base.security.credentials import CredentialFiles
-from controlplane.store.endpoints import PROBES_BEFORE_NEW_CHANNEL
+from controlplane.etcd.endpoints import PROBES_BEFORE_NEW_CHANNEL
+from controlplane.security import pki
+from controlplane.security.credentials import CredentialFiles
 from tests.support.addresses import LoopbackNet
 from tests.support.agents import key_paths, write_config
 from tests.support.cli import run_cli
@@ -61,7 +61,7 @@ def test_renewal_and_recovery_after_expiry(hosts: list[ClusterHost], tmp_path: P
         gateway = pod.start()
         keys = key_paths(issue(first, "agent", tmp_path / "gpu-1"))
         config = write_config(tmp_path / "agent", "gpu-1", first.api, **keys)
-        agent = Program(python_module("akv.fleet.agent", "--config", str(config)))
+        agent = Program(python_module("controlplane.fleet.agent", "--config", str(config)))
         stack.callback(agent.kill)
         for program in (gateway, agent):
             program.wait_event("Certificate renewed", TIMEOUT, after=START)

@@ -15,12 +15,12 @@ from random import Random
 
 import pytest
 
-from akv.fleet.agent.engines import provisioner as provisioner_module
-from akv.fleet.agent.engines.environment import DesiredEngine, Environment, VerificationError, verify
-from akv.fleet.agent.engines.provisioner import DETAIL_CHARACTERS, Provisioner
-from akv.fleet.agent.engines.recipes import NEWEST_PYTHON, EngineRecipe, Variant
 from controlplane.base.backoff import Backoff
 from controlplane.base.files import claim_directory
+from controlplane.fleet.agent.engines import provisioner as provisioner_module
+from controlplane.fleet.agent.engines.environment import DesiredEngine, Environment, VerificationError, verify
+from controlplane.fleet.agent.engines.provisioner import DETAIL_CHARACTERS, Provisioner
+from controlplane.fleet.agent.engines.recipes import NEWEST_PYTHON, EngineRecipe, Variant
 from tests.support.paths import REPO_ROOT
 from tests.support.waiting import eventually
 from tests.support.wheels import make_wheel
@@ -246,7 +246,7 @@ def test_unreadable_record_file_fails_verification(tmp_path: Path, record: bytes
 _KILLED = """
 import asyncio, sys
 from pathlib import Path
-from akv.fleet.agent.engines import provisioner
+from controlplane.fleet.agent.engines import provisioner
 from tests.e2e.fleet.agent.engines.test_provisioner import DesiredEngine, recipe
 provisioner._make_venv = lambda _: ("/bin/sh", "-c", "echo $$ > {pid}; exec sleep 600", "sh")
 async def main():

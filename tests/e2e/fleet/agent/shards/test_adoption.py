@@ -14,9 +14,9 @@ from pathlib import Path
 import psutil
 import pytest
 
-from akv.fleet.agent.process_id import identify, is_running
-from akv.fleet.agent.shards.probes import ProbeConfig
-from akv.fleet.agent.shards.state import SPEC, STATE, Phase
+from controlplane.fleet.agent.process_id import identify, is_running
+from controlplane.fleet.agent.shards.probes import ProbeConfig
+from controlplane.fleet.agent.shards.state import SPEC, STATE, Phase
 from tests.support.addresses import LoopbackNet
 from tests.support.paths import REPO_ROOT
 from tests.support.shards import engine_spec, get, log_text, post, run_supervisor, wait_phase

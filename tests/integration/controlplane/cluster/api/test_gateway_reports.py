@@ -19,12 +19,12 @@ from controlplane.cluster.api import gateway_reports
 from controlplane.cluster.api.cache_service import CacheServicer
 from controlplane.cluster.api.gateway_reports import GatewayReports
 from controlplane.cluster.api.namespaces import NamespaceAdmin
+from controlplane.etcd.client import EtcdClient
+from controlplane.etcd.election import ElectionState, campaign
+from controlplane.etcd.lease import Lease
+from controlplane.etcd.snapshot import read_snapshot
 from controlplane.model.generations import next_generation
 from controlplane.model.namespaces import REPORT_WARMUP_SECONDS
-from controlplane.store.client import EtcdClient
-from controlplane.store.election import ElectionState, campaign
-from controlplane.store.lease import Lease
-from controlplane.store.snapshot import read_snapshot
 from tests.support.cluster_records import ClusterRecords
 from tests.support.etcd import EtcdCluster
 

@@ -13,10 +13,10 @@ from akv.v1 import cache_pb2 as pb
 from controlplane.base.request_errors import InvalidRequest, ResourceExhausted
 from controlplane.cluster.api.namespaces import NamespaceAdmin
 from controlplane.cluster.status.alarms import namespace_alarms
+from controlplane.etcd import cache_records, kv, schema
+from controlplane.etcd.client import EtcdClient
+from controlplane.etcd.snapshot import read_snapshot
 from controlplane.model.generations import MAX_RECORDS_PER_CERTIFICATE, NamespaceRecord, next_generation
-from controlplane.store import cache_records, kv, schema
-from controlplane.store.client import EtcdClient
-from controlplane.store.snapshot import read_snapshot
 from tests.support.etcd import EtcdCluster
 
 NONCE = "f" * 32

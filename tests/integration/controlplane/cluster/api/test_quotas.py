@@ -15,13 +15,13 @@ import pytest
 from grpc import StatusCode
 
 from akv.v1 import cluster_pb2, pki_pb2
-from controlplane.base.security.pki import Role
-from controlplane.base.security.tls import server_credentials
-from controlplane.base.security.tls_channel import TLS_OPTIONS, channel_credentials
 from controlplane.cluster.api.handlers import ClusterServicer, PkiServicer
 from controlplane.cluster.api.server import ClusterServer
 from controlplane.cluster.security import authorization, quotas
 from controlplane.cluster.security.authorization import Authorizer
+from controlplane.security.pki import Role
+from controlplane.security.tls import server_credentials
+from controlplane.security.tls_channel import TLS_OPTIONS, channel_credentials
 from tests.support.addresses import LoopbackNet, free_port
 from tests.support.pki import RevokedSet, TestAuthority
 from tests.support.waiting import eventually

@@ -8,14 +8,14 @@ from pathlib import Path
 import pytest
 
 from akv.etcd import etcd_pb2 as pb
-from controlplane.base.security.pki import Role
 from controlplane.cluster.etcd import maintenance
-from controlplane.store.access import GATEWAY_ROLE, GUARD_KEY, add_user, enable_access_control
-from controlplane.store.client import EtcdClient
-from controlplane.store.election import campaign, read_leader
-from controlplane.store.errors import StoreUnavailable
-from controlplane.store.lease import Lease
-from controlplane.store.membership import list_members
+from controlplane.etcd.access import GATEWAY_ROLE, GUARD_KEY, add_user, enable_access_control
+from controlplane.etcd.client import EtcdClient
+from controlplane.etcd.election import campaign, read_leader
+from controlplane.etcd.errors import StoreUnavailable
+from controlplane.etcd.lease import Lease
+from controlplane.etcd.membership import list_members
+from controlplane.security.pki import Role
 from tests.support.tls_etcd import HOST, run_tls_etcd
 
 QUOTA = 128 << 10

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from akv.fleet.agent.process_id import identify
 from controlplane.cluster.etcd.binary import find_etcd
 from controlplane.cluster.etcd.runner import EtcdConfig, ProcessRunner, archive_data
 from controlplane.cluster.etcd.wal import has_data, read_member_ids
+from controlplane.fleet.agent.process_id import identify
 from tests.support.addresses import LoopbackNet
 from tests.support.etcd import EtcdMember
 from tests.support.procs import START, Program, python_environment, wait_until

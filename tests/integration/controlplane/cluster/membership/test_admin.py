@@ -14,11 +14,11 @@ from controlplane.cluster.etcd.connection import EtcdConnection
 from controlplane.cluster.etcd.member_file import Membership
 from controlplane.cluster.membership.admin import HostsAdmin
 from controlplane.cluster.membership.monitor import QuorumMonitor
+from controlplane.etcd import pki_records
+from controlplane.etcd.client import EtcdClient
+from controlplane.etcd.cluster_records import read_host, update_host
+from controlplane.etcd.writes import create_cluster
 from controlplane.model.cards import ClusterConfig, HostRecord
-from controlplane.store import pki_records
-from controlplane.store.client import EtcdClient
-from controlplane.store.cluster_records import read_host, update_host
-from controlplane.store.writes import create_cluster
 from tests.support.etcd import EtcdCluster
 
 MEMBER = Membership("member", "h1", "http://h1:2380", "uuid", "kv-cache", "")

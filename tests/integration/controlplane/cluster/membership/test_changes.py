@@ -12,12 +12,12 @@ import pytest
 from controlplane.cluster.decision.reconcile import CHANGE_LEASE_SECONDS
 from controlplane.cluster.membership.changes import apply_change
 from controlplane.cluster.membership.planner import AddLearner, Remove
-from controlplane.store.client import EtcdClient
-from controlplane.store.election import Leadership, LeadershipLost, campaign
-from controlplane.store.errors import StoreError
-from controlplane.store.lease import Lease
-from controlplane.store.membership import list_members
-from controlplane.store.membership_records import read_joins
+from controlplane.etcd.client import EtcdClient
+from controlplane.etcd.election import Leadership, LeadershipLost, campaign
+from controlplane.etcd.errors import StoreError
+from controlplane.etcd.lease import Lease
+from controlplane.etcd.membership import list_members
+from controlplane.etcd.membership_records import read_joins
 from tests.support.addresses import LoopbackNet
 from tests.support.etcd import EtcdCluster
 from tests.support.procs import START, Program, mark_logs, python_environment
@@ -41,9 +41,9 @@ SUSPENDED_LEADER = """
 import asyncio, os, signal, sys
 from controlplane.cluster.membership.planner import AddLearner
 from controlplane.cluster.membership.changes import apply_change
-from controlplane.store.client import EtcdClient
-from controlplane.store.election import LeadershipLost, campaign
-from controlplane.store.lease import Lease
+from controlplane.etcd.client import EtcdClient
+from controlplane.etcd.election import LeadershipLost, campaign
+from controlplane.etcd.lease import Lease
 
 class Suspended(EtcdClient):
     async def write(self, rpc, request, seconds=None):

@@ -16,7 +16,6 @@ import pytest_asyncio
 from akv.v1 import cluster_pb2
 from controlplane.base.addresses import HostPort
 from controlplane.base.request_errors import PermissionDenied
-from controlplane.base.security.pki import Role
 from controlplane.cluster.security.enrollment import (
     CA_PATH,
     ENROLL_PATH,
@@ -26,6 +25,7 @@ from controlplane.cluster.security.enrollment import (
 )
 from controlplane.cluster.security.host_credentials import HostCredentials
 from controlplane.cluster.settings import load_settings
+from controlplane.security.pki import Role
 from tests.support.addresses import LoopbackNet, free_port
 from tests.support.pki import TestAuthority
 

@@ -24,9 +24,6 @@ from controlplane.base.request_errors import (
     RequestError,
     Unavailable,
 )
-from controlplane.base.security import pki
-from controlplane.base.security.credentials import write_file
-from controlplane.base.security.pki import Identity, Role
 from controlplane.cluster.etcd.connection import CALL_SECONDS, EtcdConnection
 from controlplane.cluster.etcd.member_file import Membership
 from controlplane.cluster.kubernetes.gateways import GatewaySecrets
@@ -36,12 +33,15 @@ from controlplane.cluster.security.issuer import MAX_OPEN_TOKENS, Issuer
 from controlplane.cluster.security.join_token import JoinToken, parse_join_token
 from controlplane.cluster.security.revocations import Revocations
 from controlplane.cluster.settings import ClusterSettings, load_settings
+from controlplane.etcd import pki_records
+from controlplane.etcd.cluster_records import update_host
+from controlplane.etcd.errors import RequestRefused, StoreError
+from controlplane.etcd.lease import Lease
+from controlplane.etcd.snapshot import read_snapshot
 from controlplane.model.cards import HostRecord
-from controlplane.store import pki_records
-from controlplane.store.cluster_records import update_host
-from controlplane.store.errors import RequestRefused, StoreError
-from controlplane.store.lease import Lease
-from controlplane.store.snapshot import read_snapshot
+from controlplane.security import pki
+from controlplane.security.credentials import write_file
+from controlplane.security.pki import Identity, Role
 from tests.support.addresses import free_port
 from tests.support.kubernetes_api import FakeKubernetes
 from tests.support.pki import TestAuthority

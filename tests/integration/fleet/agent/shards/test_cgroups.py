@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from akv.fleet.agent.discovery.host import mount_points
-from akv.fleet.agent.shards.state import Phase
+from controlplane.fleet.agent.discovery.host import mount_points
+from controlplane.fleet.agent.shards.state import Phase
 from tests.support.addresses import LoopbackNet
 from tests.support.shards import engine_spec, run_supervisor, wait_phase
 from tests.support.waiting import eventually

@@ -11,9 +11,9 @@ from pathlib import Path
 import psutil
 import pytest
 
-from akv.fleet.agent.process_id import identify, is_running
-from akv.fleet.agent.shards.state import Phase
-from akv.fleet.agent.shards.supervisor import StartRejectedError, Supervisor
+from controlplane.fleet.agent.process_id import identify, is_running
+from controlplane.fleet.agent.shards.state import Phase
+from controlplane.fleet.agent.shards.supervisor import StartRejectedError, Supervisor
 from tests.support.addresses import LoopbackNet
 from tests.support.shards import engine_spec, get, log_text, post, run_supervisor, wait_phase, worker_of
 from tests.support.waiting import eventually
@@ -114,7 +114,7 @@ async def test_engine_dies_with_its_shim(shard_root: Path, loopback_net: Loopbac
 async def test_a_suspended_shim_can_be_stopped(
     shard_root: Path, loopback_net: LoopbackNet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("akv.fleet.agent.shards.shard.SHIM_MARGIN", 0.5)
+    monkeypatch.setattr("controlplane.fleet.agent.shards.shard.SHIM_MARGIN", 0.5)
     spec = engine_spec(loopback_net, stop_seconds=0.2)
     async with run_supervisor(shard_root) as supervisor:
         await supervisor.start(spec)

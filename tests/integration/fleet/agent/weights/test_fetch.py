@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from akv.fleet.agent.tasks import step_environment
-from akv.fleet.agent.weights import fetch as fetch_module
-from akv.fleet.agent.weights.cache import WeightCache
-from akv.fleet.agent.weights.fetch import FetchError, fetch, parse_source
+from controlplane.fleet.agent.tasks import step_environment
+from controlplane.fleet.agent.weights import fetch as fetch_module
+from controlplane.fleet.agent.weights.cache import WeightCache
+from controlplane.fleet.agent.weights.fetch import FetchError, fetch, parse_source
 from tests.support.http_proxy import set_proxy
 from tests.support.weights_store import DATA, Store, digest, weights_store
 

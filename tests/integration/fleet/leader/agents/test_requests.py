@@ -9,7 +9,6 @@ from typing import Any
 import grpc
 import pytest
 
-from akv.fleet.leader.agents import requests
 from akv.v1 import agent_pb2 as pb
 from akv.v1 import fleet_pb2
 from controlplane.base.request_errors import (
@@ -19,6 +18,7 @@ from controlplane.base.request_errors import (
     RequestError,
     Unavailable,
 )
+from controlplane.fleet.leader.agents import requests
 from tests.support.fleet import SECONDS, FleetHost, SimAgent
 from tests.support.waiting import eventually
 

@@ -9,11 +9,11 @@ from dataclasses import replace
 import grpc
 import pytest
 
-from akv.fleet.leader.api import agent_service
-from akv.fleet.leader.inventory.nodes import FleetTimeouts, NodeState
-from akv.fleet.leader.store import DesiredEngine
 from akv.v1 import agent_pb2 as pb
 from controlplane.base.request_errors import ResourceExhausted, Unavailable
+from controlplane.fleet.leader.api import agent_service
+from controlplane.fleet.leader.inventory.nodes import FleetTimeouts, NodeState
+from controlplane.fleet.leader.store import DesiredEngine
 from tests.support.etcd import EtcdCluster
 from tests.support.fleet import SECONDS, FleetHost, SimAgent, leading
 from tests.support.fleet_steps import wait_closed

@@ -8,9 +8,9 @@ from pathlib import Path
 import grpc
 import pytest
 
-from controlplane.base.security import pki, tls_channel
-from controlplane.base.security.credentials import Credentials
-from controlplane.base.security.pki import Role
+from controlplane.security import pki, tls_channel
+from controlplane.security.credentials import Credentials
+from controlplane.security.pki import Role
 from tests.support.etcd import EtcdCluster
 from tests.support.fleet import FleetHost, SimAgent, leading
 from tests.support.fleet_steps import wait_closed

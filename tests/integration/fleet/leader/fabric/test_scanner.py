@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
-from akv.fleet.leader.fabric import scanner
-from akv.fleet.leader.inventory.nodes import FleetTimeouts
-from akv.fleet.leader.store import FABRIC_CODEC
 from akv.v1 import agent_pb2 as pb
 from akv.v1 import fleet_pb2
-from controlplane.store import schema
+from controlplane.etcd import schema
+from controlplane.fleet.leader.fabric import scanner
+from controlplane.fleet.leader.inventory.nodes import FleetTimeouts
+from controlplane.fleet.leader.store import FABRIC_CODEC
 from tests.support.etcd import EtcdCluster
 from tests.support.fleet import SECONDS, SimAgent, leading
 from tests.support.manual_clock import ManualClock

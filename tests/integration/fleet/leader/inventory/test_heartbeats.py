@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from akv.fleet.leader.inventory.nodes import FleetTimeouts
 from akv.v1 import agent_pb2 as pb
 from akv.v1 import fleet_pb2
+from controlplane.fleet.leader.inventory.nodes import FleetTimeouts
 from tests.support.etcd import EtcdCluster
 from tests.support.fleet import SECONDS, FleetHost, SimAgent, leading
 from tests.support.manual_clock import ManualClock

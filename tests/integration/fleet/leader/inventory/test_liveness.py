@@ -5,9 +5,9 @@ from __future__ import annotations
 import grpc
 import pytest
 
-from akv.fleet.leader.inventory.nodes import NodeState
 from akv.v1 import agent_pb2 as pb
 from akv.v1 import fleet_pb2
+from controlplane.fleet.leader.inventory.nodes import NodeState
 from tests.support.etcd import EtcdCluster
 from tests.support.fleet import SECONDS, FleetHost, SimAgent, leading
 from tests.support.fleet_steps import agent_of, apply, model, wait_shard

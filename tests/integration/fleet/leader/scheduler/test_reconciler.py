@@ -8,11 +8,11 @@ from typing import Any, Literal
 
 import pytest
 
-from akv.fleet.catalogue import Assignment, ModelSpec
-from akv.fleet.leader.agents import commands
-from akv.fleet.leader.scheduler import lifecycle
 from akv.v1 import agent_pb2 as pb
 from akv.v1 import fleet_pb2
+from controlplane.fleet.catalogue import Assignment, ModelSpec
+from controlplane.fleet.leader.agents import commands
+from controlplane.fleet.leader.scheduler import lifecycle
 from tests.support.etcd import EtcdCluster
 from tests.support.fleet import SECONDS, FleetHost, RunningAgent, leading
 from tests.support.fleet_steps import agent_of, apply, model, wait_shard

@@ -10,9 +10,9 @@ from akv_client._protocol.wire import encode_announcement
 from akv.v1 import cache_pb2 as pb
 from clustercli.output import to_document
 from clustercli.render.traffic import detail_tables, traffic_warnings
-from controlplane.base.fingerprints import MAX_LISTED, MAX_PER_GATEWAY
 from controlplane.base.request_errors import InvalidRequest
-from controlplane.cluster.api.report_table import MAX_ANNOUNCEMENTS, ReportTable
+from controlplane.health.report_table import MAX_ANNOUNCEMENTS, ReportTable
+from controlplane.model.fingerprints import MAX_LISTED, MAX_PER_GATEWAY
 from dataplane.fingerprints import parse_announcements
 
 

@@ -6,7 +6,6 @@ from dataclasses import replace
 
 import pytest
 
-from controlplane.base.nvme import CardPath
 from controlplane.base.request_errors import InvalidRequest, RequestError
 from controlplane.cluster.cards.admin import card_locations, cards_response, check_card_limit, plan_response
 from controlplane.cluster.etcd.member_file import Membership
@@ -21,6 +20,7 @@ from controlplane.model.cards import (
     RegistryEntry,
     UnreadableRecord,
 )
+from controlplane.model.nvme import CardPath
 from controlplane.model.slots import LAYOUT_VERSION, fingerprint, plan_slots
 
 MEMBERSHIP = Membership("member", "h1", "http://127.0.0.1:2380", "u-1", "kv-cache", "")

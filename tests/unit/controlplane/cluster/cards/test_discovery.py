@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from controlplane.base.card_cli import ListedCard
-from controlplane.base.nvme import CardPath
 from controlplane.cluster.cards.discovery import plan_cards, to_record
+from controlplane.health.card_cli import ListedCard
 from controlplane.model.card_check import CardCheck, CheckState, SerialVerdict
 from controlplane.model.cards import CardRecord, RegistryEntry
+from controlplane.model.nvme import CardPath
 
 NQN = "nqn.2020-01.x:"
 ZERO = CardRecord("h1", "xdp0", "L0P0", NQN + "0", "u0", (CardPath("tcp", "127.0.0.1", "4420"),))

@@ -8,7 +8,6 @@ from dataclasses import replace
 import pytest
 
 from akv.v1 import cache_pb2 as pb
-from controlplane.base.nvme import CardPath
 from controlplane.cluster.cards.planned_stop import (
     RETURN_SECONDS,
     STOP_EXPECTED_SECONDS,
@@ -28,6 +27,7 @@ from controlplane.model.cards import (
     HostRecord,
     RegistryEntry,
 )
+from controlplane.model.nvme import CardPath
 
 SECONDS = 120
 OVERDUE = SECONDS + STOP_WITHIN_SECONDS

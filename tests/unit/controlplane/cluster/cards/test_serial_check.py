@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 
-from controlplane.base.identify import IdentifyError, SubsystemIdentity
-from controlplane.base.nvme import CardPath
 from controlplane.cluster.cards.serial_check import MAX_BACKOFF, SerialChecker
+from controlplane.health.identify import IdentifyError, SubsystemIdentity
 from controlplane.model.cards import CardRecord
+from controlplane.model.nvme import CardPath
 from tests.support.manual_clock import ManualClock
 
 ONE = CardPath("tcp", "127.0.0.1", "4420")

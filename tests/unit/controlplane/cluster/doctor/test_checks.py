@@ -14,7 +14,6 @@ import pytest
 from akv.v1 import cluster_pb2 as pb
 from controlplane.base.addresses import HostPort
 from controlplane.base.request_errors import InvalidRequest
-from controlplane.cluster.doctor.findings import Finding
 from controlplane.cluster.doctor.local_checks import (
     check_disk,
     check_etcd,
@@ -24,6 +23,7 @@ from controlplane.cluster.doctor.local_checks import (
     check_port,
 )
 from controlplane.cluster.doctor.peer_checks import check_clock_skew, check_name_resolution, check_peer
+from controlplane.health.findings import Finding
 from tests.support.addresses import LoopbackNet, free_port
 
 DATA_DIR = Path("/var/lib/etcd")

@@ -8,7 +8,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controlplane.base.nvme import CardPath
 from controlplane.cluster.health.updater import HealthInput, HealthPlan, plan_health
 from controlplane.cluster.health.verdict import Verdict, evaluate_health, next_record
 from controlplane.cluster.monitoring.metric_sources import HostSample, MetricsSnapshot, PathLoss
@@ -23,6 +22,7 @@ from controlplane.model.cards import (
     HostRecord,
     RegistryEntry,
 )
+from controlplane.model.nvme import CardPath
 
 ADDRESS = "192.0.2.1"
 CARD = CardRecord("storage-1", "xdp0", "L0P0", "nqn.2020-01.x:L0P0", "", (CardPath("tcp", ADDRESS, "4420"),))

@@ -9,9 +9,9 @@ from unittest.mock import Mock
 import pytest
 
 from controlplane.base.config.errors import ConfigError
-from controlplane.base.kubernetes import KubernetesError
 from controlplane.base.request_errors import RequestError
 from controlplane.cluster.etcd.member_file import MembershipFile
+from controlplane.cluster.kubernetes.api import KubernetesError
 from controlplane.cluster.kubernetes.pod import StoragePod
 from controlplane.cluster.membership.bootstrap import ClusterJoiner
 from controlplane.cluster.membership.local import LocalMember

@@ -16,8 +16,8 @@ from controlplane.cluster.membership.planner import (
     Remove,
     plan_step,
 )
-from controlplane.store.host_reports import HostReport
-from controlplane.store.membership import Member
+from controlplane.etcd.host_reports import HostReport
+from controlplane.etcd.membership import Member
 
 
 def reports(count: int, blocked: set[tuple[int, int]]) -> dict[int, HostReport]:

@@ -13,8 +13,8 @@ from controlplane.cluster.etcd.member_file import Membership
 from controlplane.cluster.membership import monitor
 from controlplane.cluster.membership.monitor import DOWN_SECONDS, QuorumMonitor, QuorumState
 from controlplane.cluster.membership.view import MemberState, member_views
-from controlplane.store.errors import StoreError, StoreUnavailable
-from controlplane.store.membership import Member
+from controlplane.etcd.errors import StoreError, StoreUnavailable
+from controlplane.etcd.membership import Member
 from tests.support.dns import FakeDns
 from tests.support.manual_clock import ManualClock
 

@@ -13,8 +13,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from controlplane.base.files import MARKER
-from controlplane.base.nvme import CardPath
-from controlplane.base.ping_targets import PingTarget
 from controlplane.cluster.monitoring.metric_sources import (
     HostEndpoints,
     PathLoss,
@@ -29,7 +27,9 @@ from controlplane.cluster.monitoring.scrape_config import (
     scrape_files,
     write_changed,
 )
+from controlplane.exporters.ping_targets import PingTarget
 from controlplane.model.cards import CardRecord, ClusterSnapshot, HostRecord, UnreadableRecord
+from controlplane.model.nvme import CardPath
 
 HOSTS = {"s1": HostEndpoints("192.0.2.1:7891", "192.0.2.1:9427"), "s2": HostEndpoints("192.0.2.2:7891")}
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from akv.v1 import agent_pb2, cluster_pb2, fleet_pb2, pki_pb2, recovery_pb2
-from controlplane.base.security.pki import Identity, Role
 from controlplane.cluster.security.authorization import (
     JOIN,
     allowed_roles,
@@ -14,6 +13,7 @@ from controlplane.cluster.security.authorization import (
     is_audited,
     summarize_request,
 )
+from controlplane.security.pki import Identity, Role
 
 ADMIN, HOST, GATEWAY, AGENT = Role.ADMIN, Role.HOST, Role.GATEWAY, Role.AGENT
 METHODS = [

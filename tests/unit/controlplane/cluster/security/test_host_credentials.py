@@ -11,11 +11,11 @@ import pytest
 
 from controlplane.base.files import MARKER
 from controlplane.base.request_errors import RequestError
-from controlplane.base.security import pki
-from controlplane.base.security.credentials import CredentialFiles
-from controlplane.base.security.pki import Identity, Role
 from controlplane.cluster.security.host_credentials import CA_KEY_FILE, HostCredentials
 from controlplane.cluster.settings import load_settings
+from controlplane.security import pki
+from controlplane.security.credentials import CredentialFiles
+from controlplane.security.pki import Identity, Role
 
 START = pki.utc_now()
 

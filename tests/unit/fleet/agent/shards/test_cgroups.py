@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from akv.fleet.agent.shards.cgroups import ANCHOR, Cgroups
-from akv.fleet.agent.shards.spec import ShardSpec, validate_spec
+from controlplane.fleet.agent.shards.cgroups import ANCHOR, Cgroups
+from controlplane.fleet.agent.shards.spec import ShardSpec, validate_spec
 
 
 def spec(**fields: object) -> ShardSpec:

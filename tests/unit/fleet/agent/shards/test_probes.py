@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from akv.fleet.agent.process_id import ProcessId
-from akv.fleet.agent.settings import AgentConfig
-from akv.fleet.agent.shards.probes import LivenessProbe, ProbeConfig
-from akv.fleet.agent.shards.state import Exit, Intent, Phase, ShimState, derive_status
+from controlplane.fleet.agent.process_id import ProcessId
+from controlplane.fleet.agent.settings import AgentConfig
+from controlplane.fleet.agent.shards.probes import LivenessProbe, ProbeConfig
+from controlplane.fleet.agent.shards.state import Exit, Intent, Phase, ShimState, derive_status
 
 PROBE_CONFIG = ProbeConfig(interval=10.0, deadline=30.0, misses=3)
 SHIM = ProcessId(1, 1, "boot")

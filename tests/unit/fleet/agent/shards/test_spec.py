@@ -7,9 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from akv.fleet.agent.shards.spec import SpecError
-from akv.fleet.agent.shards.spec_builder import InstalledEngine, NodeResources, build_spec, version_key
 from akv.v1 import agent_pb2 as pb
+from controlplane.fleet.agent.shards.spec import SpecError
+from controlplane.fleet.agent.shards.spec_builder import (
+    InstalledEngine,
+    NodeResources,
+    build_spec,
+    version_key,
+)
 
 
 def start_request(**fields: object) -> pb.StartShard:

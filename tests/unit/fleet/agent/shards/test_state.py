@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from akv.fleet.agent.process_id import ProcessId
-from akv.fleet.agent.shards.state import Exit, Intent, Phase, ShimState, derive_status
+from controlplane.fleet.agent.process_id import ProcessId
+from controlplane.fleet.agent.shards.state import Exit, Intent, Phase, ShimState, derive_status
 
 PROCESS = ProcessId(100, 5, "boot")
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import grpc
 
-from akv.fleet.leader.agents.connections import Connection, Connections
+from controlplane.fleet.leader.agents.connections import Connection, Connections
 
 
 async def test_only_stalled_stream_is_closed() -> None:

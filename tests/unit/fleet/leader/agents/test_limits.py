@@ -6,12 +6,12 @@ from typing import Any, cast
 
 import pytest
 
-from akv.fleet.leader.agents.limits import Budgets, truncate
-from akv.fleet.leader.inventory.nodes import FleetTimeouts
-from akv.fleet.leader.scheduler.shards import MAX_UNCLAIMED, ShardTracker
-from akv.fleet.leader.term import LeaderTerm
 from akv.v1 import agent_pb2 as pb
 from controlplane.base.proto_fields import is_repeated
+from controlplane.fleet.leader.agents.limits import Budgets, truncate
+from controlplane.fleet.leader.inventory.nodes import FleetTimeouts
+from controlplane.fleet.leader.scheduler.shards import MAX_UNCLAIMED, ShardTracker
+from controlplane.fleet.leader.term import LeaderTerm
 from tests.support.manual_clock import ManualClock
 
 

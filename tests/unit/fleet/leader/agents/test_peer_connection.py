@@ -10,7 +10,7 @@ from urllib.parse import quote
 
 import pytest
 
-from akv.fleet.leader.agents.peer_connection import close_connection
+from controlplane.fleet.leader.agents.peer_connection import close_connection
 
 
 @pytest.fixture(params=["127.0.0.1", "::1", "::ffff:127.0.0.1"])

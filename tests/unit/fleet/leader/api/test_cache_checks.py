@@ -8,17 +8,17 @@ from typing import Any
 import pytest
 from akv_client.compat.releases import newest_release
 
-from akv.fleet.agent.engines.recipes import BUILT_IN
-from akv.fleet.attach import starts_engine
-from akv.fleet.catalogue import CatalogueError, ModelSpec, Profile, check_model
-from akv.fleet.leader.api.cache_checks import (
+from controlplane.base.request_errors import InvalidRequest
+from controlplane.fleet.agent.engines.recipes import BUILT_IN
+from controlplane.fleet.attach import starts_engine
+from controlplane.fleet.catalogue import CatalogueError, ModelSpec, Profile, check_model
+from controlplane.fleet.leader.api.cache_checks import (
     check_profiles,
     check_releases,
     engine_warnings,
     model_warnings,
 )
-from akv.fleet.leader.store import DesiredEngine
-from controlplane.base.request_errors import InvalidRequest
+from controlplane.fleet.leader.store import DesiredEngine
 from tests.support.paths import REPO_ROOT
 
 VLLM = newest_release("vLLM")
@@ -111,7 +111,7 @@ def test_leader_knows_which_built_in_recipes_have_a_connector() -> None:
     assert [name for name, recipe in BUILT_IN.items() if not starts_engine(recipe.command)] == ["llamacpp"]
 
 
-@pytest.mark.parametrize("file", ["docs/operate/fleet.md", "akv/fleet/cli/commands/engines.py"])
+@pytest.mark.parametrize("file", ["docs/operate/fleet.md", "clustercli/fleet/commands/engines.py"])
 def test_examples_provision_supported_releases(file: str) -> None:
     examples = re.findall(r"\b(vllm|sglang)=(\d[\w.]*)", (REPO_ROOT / file).read_text())
     assert examples

@@ -6,12 +6,12 @@ from typing import Any, cast
 
 import pytest
 
-from akv.fleet.catalogue import ModelSpec, Profile
-from akv.fleet.leader.api.messages import model_message, node_summary, read_model, tail_lines
-from akv.fleet.leader.inventory.nodes import FleetTimeouts
-from akv.fleet.leader.term import LeaderTerm
 from akv.v1 import agent_pb2 as pb
 from akv.v1 import fleet_pb2
+from controlplane.fleet.catalogue import ModelSpec, Profile
+from controlplane.fleet.leader.api.messages import model_message, node_summary, read_model, tail_lines
+from controlplane.fleet.leader.inventory.nodes import FleetTimeouts
+from controlplane.fleet.leader.term import LeaderTerm
 
 
 @pytest.mark.parametrize(

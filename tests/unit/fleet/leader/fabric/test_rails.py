@@ -6,11 +6,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from akv.fleet.agent.discovery.infiniband import assign_fabrics
-from akv.fleet.leader.fabric.rails import NodePorts, grade, node_ports, pair_rails
-from akv.fleet.leader.inventory.facts import from_register
 from akv.v1 import agent_pb2 as pb
 from akv.v1 import fleet_pb2
+from controlplane.fleet.agent.discovery.infiniband import assign_fabrics
+from controlplane.fleet.leader.fabric.rails import NodePorts, grade, node_ports, pair_rails
+from controlplane.fleet.leader.inventory.facts import from_register
 
 
 def port(hca: str, number: int = 1, **fields: object) -> pb.IbPort:

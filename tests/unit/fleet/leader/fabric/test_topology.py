@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from akv.fleet.leader.fabric import topology
-from akv.fleet.leader.fabric.topology import FabricState, fabric_name, grade_links, identifying_guids
 from akv.v1 import agent_pb2 as pb
+from controlplane.fleet.leader.fabric import topology
+from controlplane.fleet.leader.fabric.topology import FabricState, fabric_name, grade_links, identifying_guids
 
 
 def scan(*links: str) -> pb.Topology:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from akv.fleet.leader.inventory.facts import (
+from akv.v1 import agent_pb2 as pb
+from controlplane.fleet.leader.inventory.facts import (
     MAX_PROBLEMS,
     FactChange,
     NodeFacts,
@@ -12,7 +13,6 @@ from akv.fleet.leader.inventory.facts import (
     from_register,
     rate,
 )
-from akv.v1 import agent_pb2 as pb
 
 
 def gpu(index: int, **fields: object) -> pb.Gpu:

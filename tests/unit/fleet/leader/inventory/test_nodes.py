@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from akv.fleet.catalogue import NodeRecord
-from akv.fleet.leader.inventory.nodes import (
+from akv.v1 import agent_pb2 as pb
+from controlplane.fleet.catalogue import NodeRecord
+from controlplane.fleet.leader.inventory.nodes import (
     Admission,
     FleetTimeouts,
     Inventory,
@@ -13,7 +14,6 @@ from akv.fleet.leader.inventory.nodes import (
     SequenceFilter,
     node_state,
 )
-from akv.v1 import agent_pb2 as pb
 from tests.support.manual_clock import ManualClock
 
 TIMEOUTS = FleetTimeouts(heartbeat=5, suspect=15, lost=120, grace=60)

@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import pytest
 
-from akv.fleet.leader.scheduler import lifecycle
-from akv.fleet.leader.scheduler.lifecycle import Phase, ShardStatus
 from akv.v1 import agent_pb2 as pb
+from controlplane.fleet.leader.scheduler import lifecycle
+from controlplane.fleet.leader.scheduler.lifecycle import Phase, ShardStatus
 
 GENERATION = 5
 

@@ -8,9 +8,9 @@ from dataclasses import replace
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from akv.fleet.catalogue import ModelSpec, Profile
-from akv.fleet.leader.scheduler.lifecycle import Phase
-from akv.fleet.leader.scheduler.node_exclusions import (
+from controlplane.fleet.catalogue import ModelSpec, Profile
+from controlplane.fleet.leader.scheduler.lifecycle import Phase
+from controlplane.fleet.leader.scheduler.node_exclusions import (
     EXCLUSION_SECONDS,
     MAX_MOVES,
     MOVE_AFTER_FAILURES,
@@ -18,7 +18,7 @@ from akv.fleet.leader.scheduler.node_exclusions import (
     prune_exclusions,
     to_record,
 )
-from akv.fleet.leader.scheduler.planner import plan
+from controlplane.fleet.leader.scheduler.planner import plan
 from tests.support.fleet_simulator import FleetSimulator, SimNode
 
 

@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from akv.fleet.catalogue import Assignment, CatalogueError, ModelSpec, Profile, check_model
-from akv.fleet.leader.scheduler.placement import CapacityTracker, GpuView, NodeView
+from controlplane.fleet.catalogue import Assignment, CatalogueError, ModelSpec, Profile, check_model
+from controlplane.fleet.leader.scheduler.placement import CapacityTracker, GpuView, NodeView
 from tests.support.fleet_simulator import model, profile
 
 GIB = 1 << 30

@@ -9,8 +9,8 @@ from typing import Any
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from akv.fleet.leader.scheduler.lifecycle import Phase
-from akv.fleet.leader.scheduler.planner import plan
+from controlplane.fleet.leader.scheduler.lifecycle import Phase
+from controlplane.fleet.leader.scheduler.planner import plan
 from tests.support.fleet_simulator import FleetSimulator, SimNode, model, profile
 
 

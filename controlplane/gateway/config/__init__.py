@@ -1,0 +1,1 @@
+"""`gateway.yaml`: its schema, its checks against this machine, and its reload."""

@@ -1,0 +1,277 @@
+"""Totals of the gateways' traffic, and its recent history in fixed time steps.
+
+All times are monotonic seconds.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_left
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import accumulate
+from typing import NamedTuple
+
+from akv.v1 import cache_pb2 as pb
+from controlplane.base.request_errors import InvalidRequest
+from controlplane.model.misses import LOAD_MISSES, MISS_REASONS
+from controlplane.model.namespace_names import is_namespace_name
+from controlplane.model.namespaces import REPORT_SECONDS
+from controlplane.model.nvme import MAX_CARD_LIMIT, is_serial
+
+STEP_SECONDS = 10
+HISTORY_STEPS = 30
+WINDOW_STEPS = 6
+# A time step is shown this long after its end, when every gateway has had time to report its counters.
+SETTLE_SECONDS = REPORT_SECONDS + 5
+# At most the last MAX_SAMPLE_SECONDS of a sample enter the history, which bounds the work per report.
+MAX_SAMPLE_SECONDS = 30
+MAX_SAMPLE_NAMESPACES = 2048
+MAX_COUNT = 2**48
+_MAX_TOTAL = 2**64 - 1
+# Maximum number of namespaces, and separately of cards, that get their own series. Further names are counted
+# under OTHER. The limits bound the memory and the size of the response.
+MAX_SERIES = 512
+MAX_SERIES_PER_CERTIFICATE = 128
+# Maximum number of names without recent traffic that keep their own totals. Beyond this limit, the totals of
+# the least recently reported names are merged into OTHER.
+MAX_IDLE_SERIES = 128
+OTHER = "__other__"
+
+# The upper bounds of the dataplane's latency buckets, in seconds. An overflow bucket counts slower lookups.
+LATENCY_BOUNDS = (
+    50e-6, 100e-6, 250e-6, 500e-6, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5,
+    1.0, 2.5, 5.0, 10.0,
+)  # fmt: skip
+
+# The counters of a `TrafficCounts` message, flattened: the seven integers, the latencies and the misses.
+Counts = Sequence[float]
+_FIRST_MISS = 7 + len(LATENCY_BOUNDS) + 1
+_NO_TRAFFIC: Counts = (0,) * (_FIRST_MISS + len(MISS_REASONS))
+
+
+class Sample(NamedTuple):
+    """A valid `TrafficSample`."""
+
+    seconds: float
+    age_seconds: float
+    namespaces: Mapping[str, Counts]
+    cards: Mapping[str, Counts]
+
+
+def parse_sample(sample: pb.TrafficSample) -> Sample:
+    """Validate a gateway's sample.
+
+    Raises:
+        InvalidRequest: The sample is malformed or too large.
+    """
+    if not (0 < sample.seconds <= 1e9 and 0 <= sample.age_seconds <= 1e9):
+        raise InvalidRequest("traffic: seconds or age_seconds is out of range")
+    if len(sample.namespaces) > MAX_SAMPLE_NAMESPACES or len(sample.cards) > MAX_CARD_LIMIT:
+        raise InvalidRequest(
+            f"traffic: more than {MAX_SAMPLE_NAMESPACES} namespaces or {MAX_CARD_LIMIT} cards"
+        )
+    namespaces = {row.name: _parse_counts(row, is_namespace_name) for row in sample.namespaces}
+    cards = {row.name: _parse_counts(row, is_serial) for row in sample.cards}
+    return Sample(sample.seconds, sample.age_seconds, namespaces, cards)
+
+
+def _parse_counts(row: pb.TrafficCounts, is_name: Callable[[str], bool]) -> Counts:
+    counts = [row.prompt_blocks, row.prompt_hits, row.read_bytes, row.written_bytes]
+    counts += [row.restored_tokens, row.reads, row.read_microseconds, *row.lookup_latency]
+    counts += (row.misses.get(reason, 0) for reason in MISS_REASONS)
+    if not is_name(row.name) or len(counts) != len(_NO_TRAFFIC) or max(counts) >= MAX_COUNT:
+        raise InvalidRequest(f"traffic: invalid name or counts of {row.name[:40]!r}")
+    return counts
+
+
+class _SeriesTable:
+    """Traffic counts by namespace or card name.
+
+    While a name has recent traffic, its series counts against the quota of the certificate that first
+    reported the name.
+
+    Attributes:
+        series: The recent counts, by name and time step.
+        totals: The cumulative counts by name, ordered from least to most recently reported.
+    """
+
+    def __init__(self) -> None:
+        self.series: dict[str, dict[int, Counts]] = {}
+        self.totals: dict[str, Counts] = {}
+        self._owners: dict[str, str] = {}
+        self._owned: Counter[str] = Counter()
+
+    def add(self, certificate: str, rows: Mapping[str, Counts], shares: Mapping[int, float]) -> None:
+        for reported_name, counts in rows.items():
+            name = self._admit(certificate, reported_name)
+            self._add_total(name, counts)
+            steps = self.series.setdefault(name, {})
+            for step, share in shares.items():
+                totals = zip(steps.get(step, _NO_TRAFFIC), counts, strict=True)
+                steps[step] = [total + share * count for total, count in totals]
+
+    def drop_before(self, first: int) -> None:
+        for name, steps in list(self.series.items()):
+            self.series[name] = {step: counts for step, counts in steps.items() if step >= first}
+            if not self.series[name]:
+                del self.series[name]
+                if name != OTHER:
+                    self._owned[self._owners.pop(name)] -= 1
+        idle = [name for name in self.totals if name not in self.series and name != OTHER]
+        for name in idle[:-MAX_IDLE_SERIES]:
+            self._add_total(OTHER, self.totals.pop(name))
+
+    def _add_total(self, name: str, counts: Counts) -> None:
+        self.totals[name] = _sum([self.totals.pop(name, _NO_TRAFFIC), counts])
+
+    def _admit(self, certificate: str, name: str) -> str:
+        if name == OTHER or name in self._owners:
+            return name
+        if len(self._owners) >= MAX_SERIES or self._owned[certificate] >= MAX_SERIES_PER_CERTIFICATE:
+            return OTHER
+        self._owners[name] = certificate
+        self._owned[certificate] += 1
+        return name
+
+
+class TrafficHistory:
+    """The traffic since `started_at`, the beginning of a leader's term."""
+
+    def __init__(self, started_at: float) -> None:
+        self._started_at = started_at
+        self._shown = range(0)
+        self._namespaces = _SeriesTable()
+        self._cards = _SeriesTable()
+
+    def add(self, certificate: str, sample: Sample, now: float) -> None:
+        """Spread a sample evenly over the time that it covers, so that a delayed report causes no spike."""
+        self._advance(now)
+        end = now - sample.age_seconds - self._started_at
+        start = max(end - min(sample.seconds, MAX_SAMPLE_SECONDS), self._shown.start * STEP_SECONDS)
+        shares = {}
+        if start < end:
+            for step in range(math.floor(start / STEP_SECONDS), math.ceil(end / STEP_SECONDS)):
+                overlap = min(end, (step + 1) * STEP_SECONDS) - max(start, step * STEP_SECONDS)
+                shares[step] = overlap / sample.seconds
+        self._namespaces.add(certificate, sample.namespaces, shares)
+        self._cards.add(certificate, sample.cards, shares)
+
+    def summary(self, now: float) -> pb.GetTrafficResponse:
+        """Return the totals, and the rates up to SETTLE_SECONDS ago. The gateway fields are left unset."""
+        self._advance(now)
+        namespaces, cards = self._namespaces.series, self._cards.series
+        cluster = {
+            step: _sum(steps[step] for steps in namespaces.values() if step in steps) for step in self._shown
+        }
+        total = _sum(self._namespaces.totals.values())
+        return pb.GetTrafficResponse(
+            total_seconds=now - self._started_at,
+            window_seconds=len(self._shown[-WINDOW_STEPS:]) * STEP_SECONDS,
+            age_seconds=now - self._started_at - self._shown.stop * STEP_SECONDS,
+            step_seconds=STEP_SECONDS,
+            cluster=self._series("", cluster, cluster, _totals(total, total[0])),
+            namespaces=[
+                self._series(name, namespaces.get(name, {}), namespaces.get(name, {}), _totals(own, own[0]))
+                for name, own in sorted(self._namespaces.totals.items())
+            ],
+            cards=[
+                self._series(name, cards.get(name, {}), cluster, _totals(own, total[0]))
+                for name, own in sorted(self._cards.totals.items())
+            ],
+        )
+
+    def _advance(self, now: float) -> None:
+        stop = max(0, math.floor((now - self._started_at - SETTLE_SECONDS) / STEP_SECONDS))
+        if stop > self._shown.stop:
+            self._shown = range(max(0, stop - HISTORY_STEPS), stop)
+            self._namespaces.drop_before(self._shown.start)
+            self._cards.drop_before(self._shown.start)
+
+    def _series(
+        self, name: str, own: Mapping[int, Counts], asked: Mapping[int, Counts], total: pb.TrafficTotals
+    ) -> pb.TrafficSeries:
+        """Build the series for the per-step counts in `own`.
+
+        The hit ratio is the hits in `own` divided by the looked-up blocks in `asked`. For a card, `asked` has
+        the counts of the whole cluster.
+        """
+
+        def rates(steps: Sequence[int]) -> pb.TrafficRates:
+            blocks = sum(asked.get(step, _NO_TRAFFIC)[0] for step in steps)
+            return _rates(_sum(own[step] for step in steps if step in own), blocks, len(steps) * STEP_SECONDS)
+
+        window = self._shown[-WINDOW_STEPS:]
+        return pb.TrafficSeries(
+            name=name,
+            total=total,
+            current=rates(window) if window else None,
+            history=[rates([step]) for step in self._shown],
+            missed_blocks=_misses(_sum(own[step] for step in window if step in own)),
+        )
+
+
+def _sum(rows: Iterable[Counts]) -> Counts:
+    return list(map(sum, zip(_NO_TRAFFIC, *rows, strict=True)))
+
+
+def _misses(counts: Counts) -> dict[str, float]:
+    return {reason: count for reason, count in zip(MISS_REASONS, counts[_FIRST_MISS:], strict=True) if count}
+
+
+def _hit_ratio(counts: Counts, blocks_asked: float) -> float | None:
+    hits = counts[1] - sum(count for reason, count in _misses(counts).items() if reason in LOAD_MISSES)
+    # Clamp the ratio, because the counters can be out of step: a card's hits and the looked-up blocks are
+    # read at different instants, and a failed load is counted later than its lookup.
+    return min(1.0, max(0.0, hits) / blocks_asked) if blocks_asked else None
+
+
+def _totals(counts: Counts, blocks_asked: float) -> pb.TrafficTotals:
+    _, _, read, written, tokens, reads, read_microseconds, *latency = counts[:_FIRST_MISS]
+    return pb.TrafficTotals(
+        hit_ratio=_hit_ratio(counts, blocks_asked),
+        blocks=_uint64(blocks_asked),
+        read_bytes=_uint64(read),
+        written_bytes=_uint64(written),
+        restored_tokens=_uint64(tokens),
+        lookup_p50_seconds=_quantile(latency, 0.5),
+        lookup_p99_seconds=_quantile(latency, 0.99),
+        mean_read_seconds=read_microseconds / 1e6 / reads if reads else None,
+        mean_read_bytes=read / reads if reads else None,
+        missed_blocks={reason: _uint64(count) for reason, count in _misses(counts).items()},
+    )
+
+
+def _uint64(count: float) -> int:
+    """Clamp a count to uint64, so that a gateway's false counters cannot overflow a response field."""
+    return min(int(count), _MAX_TOTAL)
+
+
+def _rates(counts: Counts, blocks_asked: float, seconds: float) -> pb.TrafficRates:
+    _, _, read, written, _, reads, read_microseconds, *latency = counts[:_FIRST_MISS]
+    return pb.TrafficRates(
+        hit_ratio=_hit_ratio(counts, blocks_asked),
+        blocks_per_second=blocks_asked / seconds,
+        read_bytes_per_second=read / seconds,
+        written_bytes_per_second=written / seconds,
+        lookup_p50_seconds=_quantile(latency, 0.5),
+        lookup_p99_seconds=_quantile(latency, 0.99),
+        mean_read_seconds=read_microseconds / 1e6 / reads if reads else None,
+        mean_read_bytes=read / reads if reads else None,
+    )
+
+
+def _quantile(buckets: Counts, fraction: float) -> float | None:
+    """Estimate a latency quantile in seconds, or return None for an empty histogram.
+
+    The estimate interpolates within a bucket, as Prometheus does.
+    """
+    cumulative = list(accumulate(buckets))
+    rank = fraction * cumulative[-1]
+    if not rank:
+        return None
+    index = bisect_left(cumulative, rank)
+    if index == len(LATENCY_BOUNDS):
+        return LATENCY_BOUNDS[-1]
+    low, high = LATENCY_BOUNDS[index - 1] if index else 0.0, LATENCY_BOUNDS[index]
+    return high - (high - low) * (cumulative[index] - rank) / buckets[index]

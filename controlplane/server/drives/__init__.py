@@ -1,0 +1,1 @@
+"""The server's drives: how they are found, opened, labelled and assigned to cards."""

@@ -1,0 +1,66 @@
+"""The alarms of one server (docs/troubleshoot/alerts.md). No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from dataclasses import replace
+
+from controlplane.gateway.reporter import lasting_fault
+from controlplane.health.gateway_alarms import gateway_alarms
+from controlplane.model.alarms import SLOW, Alarm, drive_alarms
+from controlplane.server.health.peers import sharing_alarms
+from controlplane.server.health.snapshot import CardState, GatewayState, Snapshot
+
+NOT_CACHING = "no card is in service, so nothing is cached"
+LOG_REMEDY = "see the log of akv serve"
+_DRIVE_REMEDY = (
+    "check the drive and `dmesg`; to replace the drive, give akv serve or the installer the new list"
+)
+_DROPPED_REMEDY = (
+    "repair or replace the drive, and then restart akv serve to use the drive again, which empties its card "
+    "(docs/runbooks/repair.md)"
+)
+
+
+def list_alarms(snapshot: Snapshot) -> list[Alarm]:
+    """Return the active alarms, with the critical alarms first."""
+    alarms = list(snapshot.history_alarms)
+    for card in snapshot.cards:
+        alarms += _card_alarms(card)
+    for path, reason in snapshot.unavailable_drives.items():
+        alarms.append(Alarm("warning", "drive-unused", str(path), reason, "once it works, delete this pod"))
+    explained = {card.serial for card in snapshot.cards if card.problem}
+    if snapshot.sharing is not None:
+        alarms += sharing_alarms(snapshot.host, snapshot.sharing, snapshot.connections)
+        own = {card.serial for card in snapshot.cards}
+        troubled = (card for card in snapshot.connections if not card.active or card.fault == SLOW)
+        explained |= {card.serial for card in troubled} - own
+    if snapshot.gateway is not None:
+        alarms += _gateway_alarms(snapshot.gateway, explained)
+    if not snapshot.is_serving:
+        remedy = "resolve the other alarms; the engines recompute their prompts meanwhile"
+        alarms.append(
+            Alarm("critical", "no-cards", snapshot.host, NOT_CACHING, remedy if alarms else LOG_REMEDY)
+        )
+    return sorted(alarms)
+
+
+def _card_alarms(card: CardState) -> Iterator[Alarm]:
+    if card.problem:
+        remedy = _DRIVE_REMEDY if any(drive.failed for drive in card.drives) else LOG_REMEDY
+        yield Alarm("warning", "card-sick", card.serial, card.problem, remedy)
+    for drive in card.drives:
+        if drive.warning:
+            [alarm] = drive_alarms(card.serial, [drive.warning])
+            # The drive is the subject, so that each drive has its own metric and its own log lines.
+            remedy = _DROPPED_REMEDY if drive.warning.state == "unused" else alarm.remedy
+            yield replace(alarm, subject=drive.path, remedy=remedy)
+
+
+def _gateway_alarms(gateway: GatewayState, explained: Collection[str]) -> Iterator[Alarm]:
+    """Yield the gateway's alarms, except for the cards in `explained`, which have a more specific alarm."""
+    for process, reason in gateway.problems.items():
+        yield Alarm("critical", "gateway-down", process, reason, LOG_REMEDY)
+    for card in gateway.cards:
+        if card.serial not in explained and (fault := lasting_fault(card)):
+            yield from gateway_alarms([card.serial], {card.serial: {fault: 1}})

@@ -1,0 +1,94 @@
+"""The Prometheus metrics of one server (docs/operate/monitoring.md). No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+from prometheus_client import generate_latest
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+
+from controlplane.model.alarms import Alarm
+from controlplane.server.health.snapshot import CardState, Snapshot
+
+# The type, name and description of the metric for each of a card's counters.
+_CARD_METRICS: dict[str, tuple[type[GaugeMetricFamily | CounterMetricFamily], str, str]] = {
+    "capacity": (GaugeMetricFamily, "akv_card_capacity_bytes", "Space for values on the card's drives."),
+    "bytes": (GaugeMetricFamily, "akv_card_used_bytes", "Space that the card's values occupy."),
+    "keys": (GaugeMetricFamily, "akv_card_values", "Values that the card holds."),
+    "evictions": (CounterMetricFamily, "akv_card_evictions", "Values that the card evicted to make room."),
+}
+
+
+def render_metrics(snapshot: Snapshot, alarms: Sequence[Alarm]) -> str:
+    """Return the metrics of the alarms, cards, drives, peers and gateway. Unknown values are omitted."""
+    own = generate_latest(_Collector(snapshot, alarms)).decode()
+    return own + (snapshot.gateway.metrics if snapshot.gateway else "")
+
+
+@dataclass(frozen=True, slots=True)
+class _Collector:
+    snapshot: Snapshot
+    alarms: Sequence[Alarm]
+
+    def collect(self) -> Iterator[Metric]:
+        yield _alarm_metric(self.alarms)
+        if self.snapshot.cards:
+            yield from _card_metrics(self.snapshot.cards)
+            yield from _drive_metrics(self.snapshot)
+            yield from self.snapshot.listing.collect()
+        if self.snapshot.peer_read_bytes:
+            yield _peer_metric(self.snapshot.peer_read_bytes)
+
+
+def _alarm_metric(alarms: Sequence[Alarm]) -> Metric:
+    family = GaugeMetricFamily(
+        "akv_alarm", "1 while the alarm is active, else absent.", labels=("name", "severity", "subject")
+    )
+    # Prometheus rejects a repeated series, and the alarms about incompatible clients share their subject.
+    for labels in sorted({(alarm.name, alarm.severity, alarm.subject) for alarm in alarms}):
+        family.add_metric(labels, 1)
+    return family
+
+
+def _peer_metric(read_bytes: Mapping[str, int]) -> Metric:
+    family = CounterMetricFamily(
+        "akv_peer_read_bytes", "Bytes that clients read from the cards of a peer.", labels=["host"]
+    )
+    for host, count in sorted(read_bytes.items()):
+        family.add_metric([host], count)
+    return family
+
+
+def _card_metrics(cards: Sequence[CardState]) -> Iterator[Metric]:
+    up = GaugeMetricFamily("akv_card_up", "1 if the card is in service.", labels=["serial"])
+    for card in cards:
+        up.add_metric([card.serial], card.problem is None)
+    yield up
+    for key, (kind, name, description) in _CARD_METRICS.items():
+        family = kind(name, description, labels=["serial"])
+        for card in cards:
+            if card.stats is not None:
+                family.add_metric([card.serial], card.stats[key])
+        yield family
+
+
+def _drive_metrics(snapshot: Snapshot) -> Iterator[Metric]:
+    labels = ("serial", "drive")
+    states = GaugeMetricFamily(
+        "akv_drive_state",
+        "1 for the drive's state: in-use, slow, full, failed (or stalled), unused (dropped) or "
+        "idle (card down).",
+        labels=(*labels, "state"),
+    )
+    written = CounterMetricFamily(
+        "akv_drive_written_bytes", "Bytes that the card wrote to the drive.", labels=labels
+    )
+    for path in snapshot.unavailable_drives:
+        states.add_metric(("", str(path), "unused"), 1)
+    for card in snapshot.cards:
+        for drive in card.drives:
+            states.add_metric((card.serial, drive.path, drive.state), 1)
+        for counters in card.stats["drives"] if card.stats else ():
+            written.add_metric((card.serial, counters["path"]), counters["bytes_written"])
+    yield from (states, written)

@@ -1,0 +1,110 @@
+"""Queries the server's processes for a `Snapshot`."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import time
+from dataclasses import replace
+
+from controlplane.exporters.card import CardCollector, Reading
+from controlplane.health.card_cli import ListedCard
+from controlplane.health.gateway_alarms import gateway_version_alarms
+from controlplane.model.alarms import DRIVE_FAILED, Alarm, change_alarm
+from controlplane.server.card import Card
+from controlplane.server.child import Child
+from controlplane.server.components import Server
+from controlplane.server.gateway import Gateway
+from controlplane.server.health.snapshot import CardState, GatewayState, SharingState, Snapshot
+
+_NO_ANSWER = "the process does not answer"
+
+
+async def observe(server: Server) -> Snapshot:
+    """Return the server's state. The queries run concurrently, so that their timeouts do not add up."""
+    reading = await server.card_list.read()
+    gateway, cards = await asyncio.gather(
+        _observe_gateway(server.gateway),
+        asyncio.gather(*(_observe_card(card, reading) for card in server.cards)),
+    )
+    if gateway is not None and not gateway.problems and server.mode.is_self_contained:
+        cards = [replace(card, problem=card.problem or _connection_problem(card, gateway)) for card in cards]
+    alarms = list(server.wear.alarms((card.serial for card in cards), time.time()))
+    if server.gateway is not None:
+        alarms += gateway_version_alarms(server.gateway.reports.summary(time.monotonic(), cards_only=True))
+    if server.reload_error is not None:
+        remedy = "correct the settings and reload again; the previous settings remain in effect"
+        alarms.append(Alarm("warning", "reload-failed", socket.gethostname(), server.reload_error, remedy))
+    if change := server.options.unconfirmed:
+        alarms.append(change_alarm(socket.gethostname(), change.token, change.loss))
+    listing = CardCollector(reading, server.card_list.failures)
+    sharing = None
+    if discovery := server.discovery:
+        sharing = SharingState(
+            discovery.peers,
+            discovery.names.members,
+            dict(discovery.names.errors),
+            unlisted=discovery.unlisted.hosts(time.monotonic()),
+            has_lost_clears=discovery.clears is not None and discovery.clears.lost,
+        )
+    return Snapshot(
+        socket.gethostname(),
+        cards,
+        gateway,
+        listing,
+        alarms,
+        server.options.unavailable_drives,
+        sharing,
+        server.peer_reads.by_host(),
+    )
+
+
+async def _observe_gateway(gateway: Gateway | None) -> GatewayState | None:
+    if gateway is None:
+        return None
+    status, metrics, dataplane_is_live, control_is_live = await asyncio.gather(
+        gateway.status(),
+        gateway.control.get("/metrics"),
+        gateway.dataplane.is_live(),
+        gateway.control.is_live(),
+    )
+    answers = {
+        gateway.dataplane: dataplane_is_live and status is not None,
+        gateway.control: control_is_live and bool(metrics),
+    }
+    problems = {
+        process.name: _stop_reason(process) or _NO_ANSWER
+        for process, has_answered in answers.items()
+        if not has_answered
+    }
+    if status is None:
+        return GatewayState(problems, metrics=metrics or "")
+    return GatewayState(problems, status.cards, metrics or "", status.memory_tier)
+
+
+async def _observe_card(card: Card, reading: Reading) -> CardState:
+    listed = next((entry for entry in reading.cards if entry.serial == card.serial), None)
+    stats = await card.stats()
+    if reading.error:
+        problem: str | None = f"its state is unknown: {reading.error}"
+    else:
+        problem = _stop_reason(card) or _listed_problem(listed) or (None if stats else _NO_ANSWER)
+    return CardState(card.serial, problem, stats, card.drive_states(listed, stats))
+
+
+def _connection_problem(card: CardState, gateway: GatewayState) -> str | None:
+    connection = next((entry for entry in gateway.cards if entry.serial == card.serial), None)
+    if connection is not None and connection.active:
+        return None
+    fault = connection.fault if connection is not None and connection.fault else "not connected"
+    return f"the gateway cannot use the card ({fault})"
+
+
+def _stop_reason(child: Child) -> str | None:
+    return None if child.running else child.last_failure or "it is starting"
+
+
+def _listed_problem(listed: ListedCard | None) -> str | None:
+    if listed is not None and listed.drive_error:
+        return f"{DRIVE_FAILED}: {listed.drive_error}"
+    return "it is reading its index" if listed is None or listed.state != "running" else None

@@ -1,0 +1,113 @@
+"""Lists and clears the namespaces of one server. The dataplane persists clears (docs/design/clears.md)."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import akv_client
+
+from akv.v1 import cache_pb2 as pb
+from controlplane.base.backoff import Deadline
+from controlplane.base.config.errors import ConfigError
+from controlplane.base.disk_errors import error_text, require_free_space
+from controlplane.base.request_errors import InvalidRequest, NotFound, ResourceExhausted, Unavailable
+from controlplane.gateway.config.namespace_secrets import load_namespace_secrets
+from controlplane.gateway.config.schema import GatewayConfig
+from controlplane.gateway.dataplane import DataplaneError
+from controlplane.model.namespace_names import check_namespace_name
+from controlplane.server.gateway import Gateway
+from controlplane.server.peers.discovery import Discovery
+
+_CLEAR_SECONDS = 30.0
+_POLL_SECONDS = 0.5
+
+
+async def list_namespaces(gateway: Gateway, discovery: Discovery | None) -> dict[str, pb.CacheNamespace]:
+    """Return the namespaces that have a client or were cleared, by name.
+
+    Raises:
+        Unavailable: The dataplane does not answer.
+    """
+    try:
+        cleared = await gateway.client.list_clears()
+        status = await gateway.client.get_status()
+        clears = (await discovery.merge_clears(gateway, {})).clears if discovery else {}
+    except DataplaneError as error:
+        raise Unavailable(f"the gateway does not answer ({error}); run akv status") from error
+    namespaces = {namespace.name: namespace for namespace in cleared}
+    in_use = {state.name: state.generation for state in status.namespace_states}
+    for name, generation in in_use.items():
+        namespaces.setdefault(name, pb.CacheNamespace(name=name, generation=generation))
+    for name, namespace in namespaces.items():
+        namespace.gateways = int(name in in_use)
+        if discovery is not None and name in clears:
+            namespace.gateways_behind = len(discovery.peers_behind(name, clears[name]))
+    return dict(sorted(namespaces.items()))
+
+
+async def clear_namespace(gateway: Gateway, discovery: Discovery | None, name: str) -> pb.CacheNamespace:
+    """Clear a namespace through a client connection, and return once the clear is durable.
+
+    Raises:
+        InvalidRequest: The name is invalid.
+        NotFound: The gateway has secrets, but none for this name.
+        ResourceExhausted: The state directory cannot be written, so nothing was cleared.
+        Unavailable: The gateway or a peer did not confirm the clear.
+    """
+    try:
+        check_namespace_name(name)
+    except ValueError as error:
+        raise InvalidRequest(f"the name {error}") from None
+    # Check for clients before the clear, because the session that `_clear` opens would count as a client.
+    before = (await list_namespaces(gateway, discovery)).get(name, pb.CacheNamespace())
+    await asyncio.to_thread(_clear, gateway.config, name)
+    if discovery is not None:
+        await _wait_for_peers(gateway, discovery, name)
+    namespace = (await list_namespaces(gateway, discovery))[name]
+    namespace.gateways = before.gateways
+    return namespace
+
+
+async def _wait_for_peers(gateway: Gateway, discovery: Discovery, name: str) -> None:
+    deadline = Deadline(_CLEAR_SECONDS)
+    try:
+        clear = (await discovery.merge_clears(gateway, {})).clears[name]
+    except DataplaneError as error:
+        raise Unavailable(f"the gateway stopped answering after the clear ({error}); try again") from error
+    while behind := discovery.peers_behind(name, clear):
+        if deadline.expired or not any(behind.values()):
+            addresses = ", ".join(behind)
+            raise Unavailable(
+                f"the namespace is cleared here, but not yet on {addresses}; a peer serves the old blocks "
+                "until it reaches a server that has the clear, so run akv status there"
+            )
+        await asyncio.sleep(_POLL_SECONDS)
+
+
+def _clear(config: GatewayConfig, name: str) -> None:
+    secret = _secret(config, name)
+    try:
+        require_free_space(Path(config.state_dir))
+    except OSError as error:
+        raise ResourceExhausted(f"nothing was cleared, because {error_text(error)}") from error
+    try:
+        with akv_client.connect(
+            config.client_socket, namespace=name, secret=secret, arena_bytes=0, strict=True
+        ) as client:
+            client.clear_namespace(timeout=_CLEAR_SECONDS)
+    except akv_client.ClientError as error:
+        raise Unavailable(
+            f"the gateway did not confirm the clear ({error}); see its log, and try again"
+        ) from error
+
+
+def _secret(config: GatewayConfig, name: str) -> bytes | None:
+    if config.namespace_secrets is None:
+        return None
+    try:
+        return load_namespace_secrets(Path(config.namespace_secrets))[name]
+    except ConfigError as error:
+        raise Unavailable(str(error)) from error
+    except KeyError:
+        raise NotFound(f"{config.namespace_secrets} has no namespace {name}; check the name") from None

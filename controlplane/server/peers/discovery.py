@@ -1,0 +1,270 @@
+"""Tells the peers about this server's cards, and keeps the gateway's list of their cards up to date."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import socket
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import chain, islice
+from pathlib import Path
+
+import psutil
+from pydantic import ValidationError
+
+from akv.v1.dataplane_pb2 import GetStatusResponse
+from controlplane.base.backoff import Backoff
+from controlplane.base.disk_errors import error_text
+from controlplane.base.files import write_atomically
+from controlplane.base.logging import get_logger
+from controlplane.base.tasks import cancel_and_wait, take_event, until_first
+from controlplane.base.version import package_version
+from controlplane.gateway.dataplane import DataplaneError
+from controlplane.model.namespace_names import Clear, ClearTable
+from controlplane.server.card import Card
+from controlplane.server.errors import ServerError
+from controlplane.server.gateway import Gateway
+from controlplane.server.peers.callers import UnlistedCallers
+from controlplane.server.peers.clears import (
+    Selection,
+    clears_digest,
+    own_clears,
+    relayed_clears,
+    select_clears,
+)
+from controlplane.server.peers.listeners import Listeners
+from controlplane.server.peers.messages import MAX_ADDRESSES, Answer, Failure, Inquiry, PeerCard
+from controlplane.server.peers.names import POLL_SECONDS, PeerNames
+from controlplane.server.peers.protocol import ask, describe_error, inquiry_handler
+from controlplane.server.peers.secret import PeerSecret
+from controlplane.server.peers.table import Peer, peer_devices, update_peers
+from dataplane.saved_generations import PeerGroup
+
+log = get_logger("peers")
+
+# Debian and Ubuntu map the host's own name to this address in /etc/hosts.
+_OWN_NAME_ADDRESS = "127.0.1.1"
+_FIRST_RETRY_SECONDS = 0.1
+# After this time, a round adopts the clears that have arrived, although a dead peer delays the round's end.
+_EARLY_ADOPTION_SECONDS = 0.5
+# Holds the `PeerGroup` in which a peer last answered this server.
+MET_PEERS_FILE = "has_met_peers"
+# Holds the addresses of the peers' names. Every version has this file once it has run with `--peers`.
+ADDRESSES_FILE = "peers.json"
+
+
+@dataclass(frozen=True, slots=True)
+class PeerSettings:
+    """The values of `--peers` and `--secret`."""
+
+    names: Sequence[str]
+    secret: PeerSecret
+
+    @property
+    def group(self) -> PeerGroup:
+        return PeerGroup(secret_id=self.secret.identifier(), names=frozenset(self.names))
+
+
+class Discovery:
+    """Asks every peer for its cards at intervals, and answers the same request from the peers.
+
+    Attributes:
+        names: The peers' names and addresses.
+        peers: The other servers, as of the latest round of requests.
+        clears: This server's clears, or None until the dataplane has answered.
+        has_asked: True once the server has the clears of the peers that answer promptly.
+        unlisted: The servers that use this server's cards, but are not its peers.
+        listeners: The sockets at which this server answers. The caller must open and close them.
+
+    Raises:
+        ServerError: The peers would refuse the addresses of `cards`.
+    """
+
+    def __init__(self, settings: PeerSettings, cards: Sequence[Card], state_dir: Path) -> None:
+        self.names = PeerNames(settings.names, state_dir / ADDRESSES_FILE)
+        self.peers: Sequence[Peer] = ()
+        self.clears: ClearTable | None = None
+        self.has_asked = False
+        self.unlisted = UnlistedCallers()
+        self.listeners = Listeners(inquiry_handler(settings.secret, self._describe))
+        self._met_peers = state_dir / MET_PEERS_FILE
+        self._unsaved_group: PeerGroup | None = settings.group
+        self._secret = settings.secret
+        self._cards = cards
+        self._instance = secrets.token_hex(16)
+        self._addresses = _interface_addresses()
+        self._asked: set[str] = set()
+        self._clears_digest = ""
+        try:
+            self._answer_at(_OWN_NAME_ADDRESS)
+        except ValidationError as error:
+            raise ServerError(
+                f"the peers would refuse this server's cards ({describe_error(error)}); pass fewer or other "
+                "values of --card-address"
+            ) from None
+
+    async def run(self, gateway: Gateway) -> None:
+        """Follow the peers until cancelled."""
+        await until_first(self.names.run(), self._poll(gateway))
+
+    def peers_behind(self, name: str, clear: Clear) -> dict[str, bool]:
+        """Return the peers that have confirmed neither `clear` of the namespace `name` nor a later clear.
+
+        Returns:
+            For each such address, and each name that has never resolved, whether a confirmation may follow.
+        """
+        behind = {host: host not in self.names.errors for host in self.names.unresolved}
+        behind |= dict.fromkeys(self.names.members.keys() - self._asked, True)
+        for peer in self.peers:
+            if peer.answer is None or clear.replaces(peer.answer.clear_of(name)):
+                behind[peer.address] = peer.failure is None
+        return behind
+
+    async def merge_clears(self, gateway: Gateway, offered: dict[str, Clear]) -> ClearTable:
+        """Pass the peers' clears to the dataplane, and return the clears in effect, with the clients' latest.
+
+        Raises:
+            DataplaneError: The dataplane does not answer.
+        """
+        self.clears = await gateway.client.merge_clears(offered)
+        self._clears_digest = clears_digest(self.clears)
+        return self.clears
+
+    async def _poll(self, gateway: Gateway) -> None:
+        backoff = Backoff(_FIRST_RETRY_SECONDS, POLL_SECONDS)
+        while True:
+            try:
+                await self._ask_peers(gateway)
+            except DataplaneError:
+                # Nothing changes while the state of the cards is unknown. The alarm gateway-down is active.
+                await asyncio.sleep(backoff.next())
+            else:
+                backoff.reset()
+                await self._update_gateway(gateway)
+                # Ask a new address at once, because the peer there may have a clear that this server lacks.
+                await take_event(self.names.changed, POLL_SECONDS)
+
+    async def _ask_peers(self, gateway: Gateway) -> None:
+        known = (await self.merge_clears(gateway, {})).clears
+        digest = self._clears_digest
+        self._addresses = _interface_addresses()
+        members = self.names.members
+        await self.listeners.follow(members)
+        addresses = dict.fromkeys([*members, *(peer.address for peer in self.peers)])
+        requests = {address: asyncio.create_task(self._ask(address, known, digest)) for address in addresses}
+        try:
+            if requests:
+                await asyncio.wait(requests.values(), timeout=_EARLY_ADOPTION_SECONDS)
+            arrived = {address: task.result() for address, task in requests.items() if task.done()}
+            if len(arrived) < len(requests):
+                await self._adopt(gateway, arrived, await gateway.client.get_status())
+            outcomes = self._without_self({address: await task for address, task in requests.items()})
+        finally:
+            await cancel_and_wait(*requests.values())
+        status = await gateway.client.get_status()
+        # Adopt a peer's clears before its cards. Otherwise, the gateway could read the peer's cleared blocks.
+        selection = await self._adopt(gateway, outcomes, status)
+        peers = update_peers(
+            self.peers,
+            outcomes,
+            members=members,
+            own_serials=[card.serial for card in self._cards],
+            connections=status.cards,
+            refused_clears=selection.refused,
+        )
+        _log_changes(self.peers, peers)
+        self.peers = peers
+        self._asked = set(addresses)
+        if self._unsaved_group is not None and any(peer.answer for peer in peers):
+            with suppress(OSError):  # The next round tries again.
+                write_atomically(self._met_peers, self._unsaved_group.model_dump_json(), 0o600)
+                self._unsaved_group = None
+
+    async def _adopt(
+        self, gateway: Gateway, outcomes: Mapping[str, Answer | Failure], status: GetStatusResponse
+    ) -> Selection:
+        selection = select_clears(
+            self.clears.clears if self.clears else {},
+            {address: outcome for address, outcome in outcomes.items() if isinstance(outcome, Answer)},
+            in_use=[namespace.name for namespace in status.namespace_states],
+            now=time.time(),
+        )
+        await self.merge_clears(gateway, selection.adopted)
+        self.has_asked = True
+        return selection
+
+    async def _ask(self, address: str, known: Mapping[str, Clear], digest: str) -> Answer | Failure:
+        """Ask one server. An answer omits clears that equal `known`, so the result then has `known`."""
+        inquiry = Inquiry(
+            nonce=secrets.token_hex(16),
+            address=address,
+            instance=self._instance,
+            host=socket.gethostname(),
+            clears_digest=digest,
+        )
+        outcome = await ask(inquiry, self._secret)
+        if isinstance(outcome, Answer) and outcome.clears_digest == digest:
+            return outcome.model_copy(update={"clears": {}, "relayed_clears": known})
+        return outcome
+
+    def _without_self(self, outcomes: Mapping[str, Answer | Failure]) -> dict[str, Answer | Failure]:
+        # With --card-address, this server does not answer at its other addresses.
+        own_addresses = {_OWN_NAME_ADDRESS, *self._addresses} - {peer.address for peer in self.peers}
+
+        def is_self(address: str, outcome: Answer | Failure) -> bool:
+            if isinstance(outcome, Answer):
+                return outcome.instance == self._instance
+            return address in own_addresses
+
+        return {address: outcome for address, outcome in outcomes.items() if not is_self(address, outcome)}
+
+    async def _update_gateway(self, gateway: Gateway) -> None:
+        try:
+            await gateway.set_peer_devices(peer_devices(self.peers))
+        except OSError as error:  # The next round tries again.
+            log.warning("The gateway's list of cards cannot be updated", error=error_text(error))
+
+    def _describe(self, inquiry: Inquiry, caller: str) -> Answer | None:
+        if self.clears is None:
+            return None
+        instances = (peer.answer.instance for peer in self.peers if peer.answer)
+        now = time.monotonic()
+        self.unlisted.record(caller, inquiry, {self._instance, *instances, *self.names.members}, now)
+        changes: dict[str, object] = {"lists_caller": caller not in self.unlisted.hosts(now)}
+        if inquiry.clears_digest != self._clears_digest:
+            changes["clears"] = own_clears(self.clears)
+            changes["relayed_clears"] = relayed_clears(self.clears)
+        return self._answer_at(inquiry.address).model_copy(update=changes)
+
+    def _answer_at(self, address: str) -> Answer:
+        """Return the answer, without clears, for a caller that reaches this server at `address`."""
+        cards = (
+            PeerCard(serial=card.serial, nqn=card.spec.nqn, paths=frozenset(card.addresses_at(address)))
+            for card in self._cards
+        )
+        return Answer(
+            release=package_version(),
+            instance=self._instance,
+            host=socket.gethostname(),
+            addresses=self._addresses,
+            cards=tuple(cards),
+            clears_digest=self._clears_digest,
+        )
+
+
+def _interface_addresses() -> frozenset[str]:
+    entries = chain.from_iterable(psutil.net_if_addrs().values())
+    addresses = (entry.address for entry in entries if entry.family in (socket.AF_INET, socket.AF_INET6))
+    return frozenset(islice(addresses, MAX_ADDRESSES))
+
+
+def _log_changes(before: Sequence[Peer], after: Sequence[Peer]) -> None:
+    old = {peer.address: peer.answer for peer in before if peer.answer}
+    new = {peer.address: peer.answer for peer in after if peer.answer}
+    for address in old.keys() - new.keys():
+        log.info("Peer forgotten", address=address, host=old[address].host)
+    for address in new.keys() - old.keys():
+        log.info("Peer found", address=address, host=new[address].host, cards=len(new[address].cards))
