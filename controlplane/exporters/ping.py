@@ -8,16 +8,19 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.exposition import generate_latest
 
 from controlplane.base.addresses import AddressError, canonical_address
+from controlplane.base.extras import require_extra
 from controlplane.base.logging import configure_logging, log_start
-from controlplane.exporters.pinger import IcmpProbe, Pinger, PingOptions, TargetsFile
 from controlplane.exporters.serving import InsecureOption, TlsOption, listen_address, run_exporter
+
+if TYPE_CHECKING:
+    from controlplane.exporters.pinger import Pinger
 
 SERVICE = "akv-ping-exporter"
 DEFAULT_PORT = 9427
@@ -75,6 +78,9 @@ def command(
     insecure: InsecureOption = False,
 ) -> None:
     """Serve the packet loss to the other hosts to Prometheus."""
+    require_extra("akv-exporter ping", "cluster", "icmplib")
+    from controlplane.exporters.pinger import IcmpProbe, Pinger, PingOptions, TargetsFile  # noqa: PLC0415
+
     address = listen_address(listen, DEFAULT_PORT, insecure, tls_dir)
     options = PingOptions(interval, interval, window)
     if window < options.minimum * interval:

@@ -9,7 +9,6 @@ import asyncio
 import os
 import signal
 from functools import partial
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Annotated, NoReturn
 
@@ -18,6 +17,7 @@ import typer
 
 from controlplane.base.config.errors import ConfigError
 from controlplane.base.disk_errors import error_text, is_disk_error
+from controlplane.base.extras import require_extra
 from controlplane.base.files import ForeignDataError
 from controlplane.base.logging import configure_logging, log_start
 from controlplane.base.probes import ProbeAddressError
@@ -80,7 +80,7 @@ def run(
     if validate_config:
         typer.echo(f"{PROGRAM}: the settings of host {settings.host} are valid")
         return
-    _require_cluster_extra()
+    require_extra(PROGRAM, "cluster", "docker", "grpc_health", "grpc_reflection")
     configure_logging(PROGRAM)
     log_start()
     try:
@@ -100,15 +100,6 @@ def run(
     except OSError as error:
         message = error_text(error) if is_disk_error(error) else f"{error}: {_remedy(error)}"
         _exit_with_error(message, EXIT_FAILURE)
-
-
-def _require_cluster_extra() -> None:
-    if not (find_spec("grpc_health") and find_spec("grpc_reflection")):
-        _exit_with_error(
-            "the extra akv-server[cluster] is not installed; run `pip install grpcio-health-checking "
-            "grpcio-reflection` in akv's environment, which may upgrade grpcio and protobuf",
-            EXIT_BAD_CONFIG,
-        )
 
 
 def _remedy(error: OSError) -> str:

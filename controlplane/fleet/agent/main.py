@@ -12,10 +12,10 @@ from typing import TextIO
 
 from controlplane.base.config.cli import EXIT_CONFIG, parse_config_arguments
 from controlplane.base.config.errors import ConfigError
+from controlplane.base.extras import require_extra
 from controlplane.base.logging import configure_logging, get_logger, log_start
 from controlplane.base.output import queue_stderr
 from controlplane.fleet.agent.logs import RotatingLog
-from controlplane.fleet.agent.service import Agent
 from controlplane.fleet.agent.settings import AgentConfig
 from controlplane.fleet.agent.state import AgentState, StateError
 
@@ -28,7 +28,7 @@ _EPILOG = """\
 exit codes:
   0  stopped by SIGTERM or SIGINT (shards keep running), or the configuration is valid
   1  unexpected error; see the log
-  2  invalid command line or configuration
+  2  invalid command line or configuration, or the extra akv-server[fleet] is missing
   3  state_dir is unusable or locked by another akv-agent
 
 AKV_AGENT_<KEY> environment variables override the file. See docs/operate/fleet.md.
@@ -68,6 +68,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     if options.only_validate:
         print(f"{options.path.name}: the configuration of node {config.node_id} is valid")
         sys.exit(0)
+    require_extra(PROGRAM, "fleet", "pynvml")
     sys.exit(_run(config))
 
 
@@ -85,6 +86,8 @@ def _run(config: AgentConfig) -> int:
 
 
 async def _serve(config: AgentConfig, state: AgentState) -> None:
+    from controlplane.fleet.agent.service import Agent  # noqa: PLC0415 - needs the extra
+
     agent = Agent(config, state)
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):

@@ -120,9 +120,8 @@ def test_akv_works_at_the_lower_bounds(tmp_path: Path) -> None:
     site = create_environment(folder)
     python = folder / "bin/python"
     install: list[str | Path] = [UV, "pip", "install", f"--python={python}", "--only-binary=:all:"]
-    output_of(
-        *install, "--resolution=lowest-direct", *DEPENDENCIES, *PROJECT["optional-dependencies"]["cluster"]
-    )
+    extras = [line for extra in PROJECT["optional-dependencies"].values() for line in extra]
+    output_of(*install, "--resolution=lowest-direct", *DEPENDENCIES, *extras)
     output_of(*install, "hypothesis", "numpy", "pytest", "pytest-asyncio", "pytest-timeout", "pytest-xdist")
     # Reuse this clone's build, with scripts that start the new environment's Python.
     (site / "akv.pth").write_text(f"{REPO_ROOT}\n{REPO_ROOT / 'integration'}\n")

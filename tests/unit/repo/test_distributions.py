@@ -17,7 +17,7 @@ from tools.protogen import lower_bound
 # akv's dependencies in an environment of vLLM 0.26.0 on the day after its release.
 # tests/e2e/deploy/test_dependencies.py resolves the environments of all engines, which needs an index.
 OLDEST_ENGINE = """
-aiohttp==3.14.3 cryptography==49.0.0 grpcio==1.83.0 huggingface-hub==1.24.0 nvidia-ml-py==13.610.43
+aiohttp==3.14.3 cryptography==49.0.0 grpcio==1.83.0 huggingface-hub==1.24.0
 prometheus-client==0.26.0 protobuf==6.33.6 psutil==7.2.2 pydantic==2.13.4 pydantic-settings==2.14.2
 pyyaml==6.0.3 rich==15.0.0 typer==0.27.0 uvloop==0.22.1
 """
@@ -32,7 +32,7 @@ def test_dependencies_accept_the_engines_packages(environment: str) -> None:
     requirements = {canonicalize_name(each.name): each for each in map(Requirement, project["dependencies"])}
     # pip installs the newest release of these, so each must accept old releases of its dependencies.
     added = requirements.keys() - installed.keys()
-    assert added <= {"akv-client", "docker", "icmplib", "nvidia-ml-py", "structlog"}
+    assert added <= {"akv-client", "structlog"}
     for name in requirements.keys() - added:
         assert installed[name] in requirements[name].specifier, name
         assert {bound.operator for bound in requirements[name].specifier} == {">="}, name
@@ -52,20 +52,55 @@ import akv.etcd.etcd_pb2_grpc, akv.v1.cluster_pb2_grpc
     subprocess.run([sys.executable, "-c", script], cwd=REPO_ROOT, timeout=60, check=True)
 
 
-def test_only_the_running_cluster_service_needs_the_extra(tmp_path: Path) -> None:
-    script = f"""
-import importlib, os, pkgutil, sys
-sys.modules.update(grpc_health=None, grpc_reflection=None)
+def run_without_extras(script: str, *arguments: str) -> subprocess.CompletedProcess[str]:
+    hidden = ["docker", "grpc_health", "grpc_reflection", "icmplib", "pynvml"]
+    script = f"import sys; sys.modules.update(dict.fromkeys({hidden}))\n{script}"
+    command = [sys.executable, "-c", script, *arguments]
+    return subprocess.run(command, cwd=REPO_ROOT, capture_output=True, text=True, timeout=120, check=False)
+
+
+def test_only_the_users_of_an_extra_import_it() -> None:
+    script = """
+import importlib, pkgutil
 for package in ("akv", "clustercli", "controlplane", "dataplane"):
     for module in pkgutil.walk_packages([package], package + "."):
-        importlib.import_module(module.name)
-os.environ["AWC_HOST"] = "storage-1"
-sys.modules["controlplane.apps.awide_cluster.main"].app(["--config-dir", "{tmp_path}"])
+        try:
+            importlib.import_module(module.name)
+        except ModuleNotFoundError:
+            print(module.name)
 """
-    command = [sys.executable, "-c", script]
-    result = subprocess.run(command, cwd=REPO_ROOT, capture_output=True, text=True, timeout=120, check=False)
+    result = run_without_extras(script)
+    assert result.returncode == 0, result.stderr
+    assert set(result.stdout.split()) == {
+        "controlplane.cluster.doctor.docker_check",
+        "controlplane.cluster.etcd.docker_runner",
+        "controlplane.exporters.pinger",
+        "controlplane.fleet.agent.discovery.gpus",
+        "controlplane.fleet.agent.inventory",
+        "controlplane.fleet.agent.service",
+    }
+
+
+@pytest.mark.parametrize(
+    ("program", "arguments", "extra"),
+    [
+        ("controlplane.apps.awide_cluster", "--config-dir {}", "cluster"),
+        ("controlplane.apps.akv_exporter", "ping --targets {}/targets.json", "cluster"),
+        ("controlplane.fleet.agent", "--config {}/agent.yaml", "fleet"),
+    ],
+)
+def test_missing_extra_is_named(program: str, arguments: str, extra: str, tmp_path: Path) -> None:
+    (tmp_path / "awide-cluster.env").write_text("AWC_HOST=storage-1\n")
+    (tmp_path / "agent.yaml").write_text(
+        "node_id: gpu-1\naddress: 127.0.0.1\ncluster_hostname: 127.0.0.1\n"
+        f"cluster_security: insecure-loopback\nstate_dir: {tmp_path}/state\n"
+    )
+    script = f"from {program}.__main__ import start; start()"
+    result = run_without_extras(script, *arguments.format(tmp_path).split())
     assert result.returncode == 2, result.stderr
-    assert "akv-server[cluster]" in result.stderr
+    [line] = result.stderr.splitlines()
+    assert f"akv-server[{extra}]" in line
+    assert run_without_extras(script, "--version").returncode == 0
 
 
 @pytest.mark.parametrize("folder", [REPO_ROOT, REPO_ROOT / "integration"], ids=["server", "client"])
