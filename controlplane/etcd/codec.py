@@ -8,6 +8,7 @@ from typing import Any, Generic, TypeVar
 
 from pydantic import TypeAdapter, ValidationError
 
+from controlplane.base.config.errors import first_problem
 from controlplane.etcd.errors import StoreError
 from controlplane.model.cards import (
     CardRecord,
@@ -92,9 +93,7 @@ class Codec(Generic[T]):
         except RecursionError:
             raise RecordError("JSON is nested too deeply") from None
         except ValidationError as error:
-            first = error.errors()[0]
-            field = ".".join(map(str, first["loc"])) or "record"
-            raise RecordError(f"{field:.60}: {first['msg'].removeprefix('Value error, '):.200}") from None
+            raise RecordError(first_problem(error)) from None
 
 
 CONFIG = Codec(ClusterConfig)

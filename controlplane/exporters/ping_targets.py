@@ -6,18 +6,19 @@
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Iterable
-from dataclasses import dataclass
-from typing import Any
+from dataclasses import asdict, dataclass
+from typing import Annotated, Literal
 
-from controlplane.base.addresses import AddressError, canonical_host
+from pydantic import AfterValidator, BaseModel, Field, ValidationError
 
-VERSION = 1
+from controlplane.base.addresses import canonical_host
+from controlplane.base.config.errors import first_problem
+
 MAX_TARGETS = 256
 MAX_BYTES = 1 << 18
 
-_HOST = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9._-]{0,251}[A-Za-z0-9])?", re.ASCII)
+_Host = Annotated[str, Field(pattern=r"^[A-Za-z0-9]([A-Za-z0-9._-]{0,251}[A-Za-z0-9])?$")]
 
 
 class PingTargetsError(ValueError):
@@ -28,8 +29,8 @@ class PingTargetsError(ValueError):
 class PingTarget:
     """Another host and its canonical IP address or DNS name on the data network."""
 
-    host: str
-    address: str
+    host: _Host
+    address: Annotated[str, AfterValidator(canonical_host)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,6 +39,12 @@ class PingTargets:
 
     source: str
     targets: tuple[PingTarget, ...]
+
+
+class _TargetsFile(BaseModel):
+    version: Literal[1]
+    source: _Host
+    targets: list[PingTarget]
 
 
 def ping_targets(source: str, targets: Iterable[PingTarget]) -> PingTargets:
@@ -54,8 +61,7 @@ def ping_targets(source: str, targets: Iterable[PingTarget]) -> PingTargets:
 
 def encode_targets(targets: PingTargets) -> bytes:
     """Serialize targets deterministically."""
-    listed = [{"host": target.host, "address": target.address} for target in targets.targets]
-    document = {"version": VERSION, "source": targets.source, "targets": listed}
+    document = {"version": 1} | asdict(targets)
     return (json.dumps(document, indent=1, sort_keys=True) + "\n").encode()
 
 
@@ -66,28 +72,7 @@ def parse_targets(content: bytes) -> PingTargets:
         PingTargetsError: Any part of the file is invalid.
     """
     try:
-        document = json.loads(content)
-    except (ValueError, RecursionError):
-        raise PingTargetsError("is not JSON") from None
-    if not isinstance(document, dict) or document.get("version") != VERSION:
-        raise PingTargetsError(f"is not a targets file of version {VERSION}")
-    listed = document.get("targets")
-    if not isinstance(listed, list):
-        raise PingTargetsError("has no list 'targets'")
-    return ping_targets(_host(document.get("source"), "source"), map(_target, listed))
-
-
-def _target(entry: Any) -> PingTarget:
-    if not isinstance(entry, dict) or not isinstance(entry.get("address"), str):
-        raise PingTargetsError("has a target without an address")
-    try:
-        address = canonical_host(entry["address"])
-    except AddressError as error:
-        raise PingTargetsError(f"has a target whose address is wrong: {error}") from None
-    return PingTarget(_host(entry.get("host"), "host"), address)
-
-
-def _host(value: Any, name: str) -> str:
-    if not isinstance(value, str) or not _HOST.fullmatch(value):
-        raise PingTargetsError(f"has a {name!r} that is not a host name: {value!r:.60}")
-    return value
+        file = _TargetsFile.model_validate_json(content)
+    except ValidationError as error:
+        raise PingTargetsError(first_problem(error)) from None
+    return ping_targets(file.source, file.targets)

@@ -5,23 +5,22 @@ Every failure raises `CardCliError`, so that callers cannot mistake a failure fo
 
 from __future__ import annotations
 
-import json
-import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Literal, cast
+from typing import Annotated, Literal
 
-from controlplane.base.addresses import AddressError, canonical_host, canonical_port
+from pydantic import AfterValidator, BaseModel, BeforeValidator, Field, ValidationError, field_validator
+
+from controlplane.base.addresses import canonical_host, canonical_port
 from controlplane.base.bounded_command import CommandError, run_bounded
+from controlplane.base.config.errors import first_problem
 from controlplane.base.text import printable
-from controlplane.model.nvme import CardPath, DriveWarning, is_nqn, is_serial
+from controlplane.model.nvme import CardPath, DriveWarning, Nqn, is_serial
 
 MAX_OUTPUT_BYTES = 1 << 20
 MAX_CARDS = 256
 MAX_DRIVE_ERROR = 300
 MAX_DRIVE_WARNINGS = 32
-
-_DEVICE = re.compile(r"[A-Za-z0-9_.-]{1,64}")
 
 
 class CardCliError(Exception):
@@ -64,81 +63,61 @@ def drive_error_text(text: str) -> str:
     return printable(text)
 
 
-def _string_field(record: dict[str, Any], key: str, limit: int = 256) -> str:
-    value = record.get(key)
-    if not isinstance(value, str) or len(value) > limit or not value.isprintable():
-        raise CardCliError(f"a card's {key!r} is not a string of at most {limit} characters")
-    return value
+_DriveText = Annotated[str, BeforeValidator(lambda value: drive_error_text(str(value)) if value else "")]
+_Flag = Annotated[bool, BeforeValidator(lambda value: value is True)]
 
 
-def _parse_path(record: Any) -> CardPath:
-    if not isinstance(record, dict):
-        raise CardCliError("a card's address is not an object")
-    transport = _string_field(record, "transport")
-    port = str(record.get("trsvcid"))
-    if transport not in {"tcp", "rdma"}:
-        raise CardCliError(f"a card's transport is {transport!r}, not tcp or rdma")
-    try:
-        service = canonical_port(port)
-    except AddressError:
-        raise CardCliError(f"a card's trsvcid is {port[:20]!r}, not a port number") from None
-    try:
-        return CardPath(
-            cast(Literal["tcp", "rdma"], transport),
-            canonical_host(_string_field(record, "traddr")),
-            service,
+class _Address(BaseModel):
+    transport: Literal["tcp", "rdma"]
+    traddr: Annotated[str, Field(max_length=256), AfterValidator(canonical_host)]
+    trsvcid: Annotated[str, BeforeValidator(str), AfterValidator(canonical_port)]
+
+
+class _Warning(BaseModel):
+    drive: _DriveText = ""
+    reason: _DriveText = ""
+    slow: _Flag = False
+    full: _Flag = False
+
+
+class _Card(BaseModel):
+    id: str = Field(pattern=r"^[A-Za-z0-9_.-]{1,64}$")
+    serial: str
+    nqn: Nqn
+    uuid: str | None = Field(None, max_length=256, pattern=r"^[ -~]*$")
+    state: Literal["running", "stopped"]
+    addresses: list[_Address]
+    drive_error: _DriveText = ""
+    drive_warnings: list[_Warning] | None = None
+    failed_drives: frozenset[str] | None = None
+    unconfirmed_change: _DriveText = ""
+
+    @field_validator("serial")
+    @classmethod
+    def _strip_serial(cls, text: str) -> str:
+        if not is_serial(text.strip()) or "/" in text:
+            raise ValueError("is not 1 to 20 printable characters without '/'")
+        return text.strip()
+
+    def listed(self) -> ListedCard:
+        paths = {CardPath(**dict(address)) for address in self.addresses}
+        warnings = {each.drive: each for each in (self.drive_warnings or [])[:MAX_DRIVE_WARNINGS]}
+        return ListedCard(
+            device=self.id,
+            serial=self.serial,
+            nqn=self.nqn,
+            uuid=self.uuid or "",
+            state=self.state,
+            paths=tuple(sorted(paths)),
+            drive_error=self.drive_error or None,
+            drive_warnings=tuple(DriveWarning(**dict(warning)) for warning in warnings.values()),
+            failed_drives=self.failed_drives or frozenset(),
+            unconfirmed_change=self.unconfirmed_change or None,
         )
-    except AddressError as error:
-        raise CardCliError(f"a card's traddr: {error}") from None
 
 
-def _parse_drive_warnings(records: Any) -> tuple[DriveWarning, ...]:
-    if not isinstance(records, list) or not all(isinstance(record, dict) for record in records):
-        raise CardCliError("a card's 'drive_warnings' is not a list of objects")
-    by_drive = {drive_error_text(str(record.get("drive"))): record for record in records[:MAX_DRIVE_WARNINGS]}
-    return tuple(
-        DriveWarning(
-            drive,
-            drive_error_text(str(record.get("reason"))),
-            slow=record.get("slow") is True,
-            full=record.get("full") is True,
-        )
-        for drive, record in by_drive.items()
-    )
-
-
-def _parse_card(record: Any) -> ListedCard:
-    if not isinstance(record, dict):
-        raise CardCliError("a card of the list is not an object")
-    device = _string_field(record, "id")
-    serial = _string_field(record, "serial").strip()
-    nqn = _string_field(record, "nqn", 223)
-    if not _DEVICE.fullmatch(device):
-        raise CardCliError(f"a card's id is {device!r}, not a device name")
-    if not is_serial(serial) or "/" in serial:
-        raise CardCliError(
-            f"the serial of {device} is {serial!r}, not 1 to 20 printable characters without '/'"
-        )
-    if not is_nqn(nqn):
-        raise CardCliError(
-            f"the NQN of {device} is {nqn!r}; it must begin with 'nqn.' and be ASCII without spaces"
-        )
-    state = _string_field(record, "state")
-    if state not in {"running", "stopped"}:
-        raise CardCliError(f"the state of {device} is {state!r}, not running or stopped")
-    addresses = record.get("addresses")
-    if not isinstance(addresses, list):
-        raise CardCliError(f"the addresses of {device} are not a list")
-    uuid = "" if record.get("uuid") is None else _string_field(record, "uuid")
-    paths = tuple(sorted({_parse_path(entry) for entry in addresses}))
-    drive_error = drive_error_text(str(record["drive_error"])) if record.get("drive_error") else None
-    drive_warnings = _parse_drive_warnings(record.get("drive_warnings") or [])
-    failed = record.get("failed_drives")
-    failed_drives = frozenset(map(str, failed) if isinstance(failed, list) else ())
-    token = drive_error_text(str(record["unconfirmed_change"])) if record.get("unconfirmed_change") else None
-    return ListedCard(
-        device, serial, nqn, uuid, state, paths, drive_error, drive_warnings, failed_drives, token
-    )
+class _CardList(BaseModel):
+    cards: list[_Card] = Field(max_length=MAX_CARDS)
 
 
 def parse_card_list(text: str) -> tuple[ListedCard, ...]:
@@ -149,15 +128,10 @@ def parse_card_list(text: str) -> tuple[ListedCard, ...]:
             would then appear to have been removed.
     """
     try:
-        document = json.loads(text)
-    except (ValueError, RecursionError) as error:
-        raise CardCliError("its output is not JSON") from error
-    records = document.get("cards") if isinstance(document, dict) else None
-    if not isinstance(records, list):
-        raise CardCliError("its output has no list 'cards'")
-    if len(records) > MAX_CARDS:
-        raise CardCliError(f"its output lists more than {MAX_CARDS} cards")
-    cards = sorted((_parse_card(record) for record in records), key=lambda card: card.device)
+        listing = _CardList.model_validate_json(text)
+    except ValidationError as error:
+        raise CardCliError(f"its output is not a list of cards: {first_problem(error)}") from None
+    cards = sorted((card.listed() for card in listing.cards), key=lambda card: card.device)
     if len({card.device for card in cards}) != len(cards):
         raise CardCliError("its output lists one device twice")
     return tuple(cards)

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-import json
 import shutil
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Annotated
+
+from pydantic import AfterValidator, BaseModel, NonNegativeInt, ValidationError
 
 from controlplane.base.bounded_command import CommandError, run_bounded
+from controlplane.base.config.errors import first_problem
 from controlplane.base.resolver import ResolveError, resolve
 from controlplane.base.text import printable
 from controlplane.model.nvme import CardPath
@@ -18,6 +20,7 @@ from controlplane.model.nvme import CardPath
 MAX_OUTPUT_BYTES = 64 << 10
 # Allowance for process startup, on top of akv-nvme's own timeouts for Identify and for the SMART log.
 START_SECONDS = 5.0
+_MAX_UINT64 = 2**64 - 1
 
 
 class IdentifyError(Exception):
@@ -119,6 +122,61 @@ def resolve_command(name: str) -> str:
     return shutil.which(name) or (str(sibling) if sibling.is_file() else name)
 
 
+def _require_printable(text: str) -> str:
+    if not text.isprintable():
+        raise ValueError("has unprintable characters")
+    return text
+
+
+_Name = Annotated[str, AfterValidator(_require_printable)]
+
+
+class _EvictionReport(BaseModel):
+    """The report is empty until the card's first eviction."""
+
+    idle_ms: int | None = None
+    ms_since_eviction: int = 0
+    lower_bound: bool = False
+
+    def eviction(self) -> Eviction:
+        if self.idle_ms is None:
+            return Eviction()
+        return Eviction(self.idle_ms / 1000, self.ms_since_eviction / 1000, self.lower_bound)
+
+
+class _WearReport(BaseModel):
+    """A card in memory reports only its uptime."""
+
+    uptime_ms: int = 0
+    written_bytes: int = 0
+    stored_bytes: int = 0
+    rated_dwpd: float | None = None
+    drive_bytes: int | None = None
+
+    def writes(self) -> DriveWrites:
+        counters = self.model_dump(exclude={"uptime_ms"})
+        in_memory = self.rated_dwpd is None
+        return DriveWrites(**counters, uptime_seconds=self.uptime_ms / 1000, in_memory=in_memory)
+
+
+class _Namespace(BaseModel):
+    nsid: int
+    uuid: _Name | None
+    nguid: _Name | None
+    capacity_bytes: NonNegativeInt = 0
+    used_bytes: NonNegativeInt = 0
+    eviction: _EvictionReport | None = None
+    wear: _WearReport | None = None
+
+
+class _Subsystem(BaseModel):
+    serial: Annotated[str, AfterValidator(str.strip), AfterValidator(_require_printable)]
+    nqn: _Name
+    multi_controller: bool
+    namespaces: list[_Namespace]
+    smart_written_bytes: int | None = None
+
+
 def parse_identity(output: bytes) -> SubsystemIdentity:
     """Parse the JSON output of `akv-nvme identify`.
 
@@ -126,61 +184,18 @@ def parse_identity(output: bytes) -> SubsystemIdentity:
         IdentifyError: The output is malformed or has control characters, which are unsafe to print.
     """
     try:
-        document = json.loads(output)
-        names = [
-            entry["uuid"] or entry["nguid"] or f"nsid {entry['nsid']}" for entry in document["namespaces"]
-        ]
-        serial = _text(document, "serial").strip()
-        nqn = _text(document, "nqn")
-        if not all(text.isprintable() for text in (serial, nqn, *map(str, names))):
-            raise IdentifyError("the card's serial or name has unprintable characters")
-        return SubsystemIdentity(
-            serial,
-            nqn,
-            document["multi_controller"] is True,
-            tuple(sorted(map(str, names))),
-            _total(document, "capacity_bytes"),
-            _total(document, "used_bytes"),
-            _eviction(document),
-            _writes(document),
-        )
-    except (ValueError, KeyError, TypeError, RecursionError):
-        raise IdentifyError("akv-nvme printed invalid JSON") from None
-
-
-def _total(document: dict[str, Any], key: str) -> int:
-    """Sum a size over the namespaces, saturating at the range of a uint64."""
-    return min(sum(int(entry.get(key, 0)) for entry in document["namespaces"]), 2**64 - 1)
-
-
-def _vendor_report(document: dict[str, Any], key: str) -> dict[str, Any] | None:
-    reports = (entry.get(key) for entry in document["namespaces"])
-    return next((report for report in reports if report is not None), None)
-
-
-def _writes(document: dict[str, Any]) -> DriveWrites | None:
-    report = _vendor_report(document, "wear")
-    if report is None:
-        written = document.get("smart_written_bytes")
-        return DriveWrites(written) if written else None
-    uptime = report.get("uptime_ms", 0) / 1000
-    if "rated_dwpd" not in report:
-        return DriveWrites(uptime_seconds=uptime, in_memory=True)
-    counters = (report["written_bytes"], report["stored_bytes"], uptime)
-    return DriveWrites(*counters, report["rated_dwpd"], drive_bytes=report["drive_bytes"])
-
-
-def _eviction(document: dict[str, Any]) -> Eviction | None:
-    report = _vendor_report(document, "eviction")
-    if report is None:
-        return None
-    if not report:
-        return Eviction()
-    return Eviction(report["idle_ms"] / 1000, report["ms_since_eviction"] / 1000, bool(report["lower_bound"]))
-
-
-def _text(document: dict[str, Any], key: str) -> str:
-    value = document[key]
-    if not isinstance(value, str):
-        raise TypeError(key)
-    return value
+        subsystem = _Subsystem.model_validate_json(output)
+    except ValidationError as error:
+        raise IdentifyError(f"akv-nvme printed an invalid identity: {first_problem(error)}") from None
+    namespaces = subsystem.namespaces
+    smart = DriveWrites(subsystem.smart_written_bytes) if subsystem.smart_written_bytes else None
+    return SubsystemIdentity(
+        subsystem.serial,
+        subsystem.nqn,
+        subsystem.multi_controller,
+        tuple(sorted(each.uuid or each.nguid or f"nsid {each.nsid}" for each in namespaces)),
+        capacity_bytes=min(sum(each.capacity_bytes for each in namespaces), _MAX_UINT64),
+        used_bytes=min(sum(each.used_bytes for each in namespaces), _MAX_UINT64),
+        eviction=next((each.eviction.eviction() for each in namespaces if each.eviction), None),
+        writes=next((each.wear.writes() for each in namespaces if each.wear), smart),
+    )

@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterable, Iterator
 from pydantic import BaseModel, ValidationError
 from pydantic_core import ErrorDetails
 
+from controlplane.base.text import printable
 from controlplane.base.units import parse_bytes
 
 _TIME = re.compile(r"(\d+)\s*(ms|s|m)", re.IGNORECASE | re.ASCII)
@@ -64,6 +65,15 @@ def explain(error: ValidationError, schema: type[BaseModel]) -> Iterator[str]:
             # Do not print the value, because the user may have pasted the secret instead of a file name.
             value = "the value" if "secret" in key.lower() else _format_value(detail["input"])
             yield f"{key}: {value} {_reason(detail, key)}"
+
+
+def first_problem(error: ValidationError) -> str:
+    """Describe the first problem of a document that a program wrote, in one short and printable line."""
+    first = error.errors()[0]
+    reason = first["msg"].removeprefix("Value error, ")
+    if first["loc"]:
+        reason = f"{'.'.join(map(str, first['loc'])):.60}: {reason}"
+    return printable(reason[:260])
 
 
 def unknown_key(key: str, known: Iterable[str]) -> str:

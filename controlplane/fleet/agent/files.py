@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 
 from pydantic import TypeAdapter, ValidationError
 
+from controlplane.base.config.errors import first_problem
 from controlplane.base.files import NotReadableError, read_bounded, replace_durably, write_atomically
 
 MAX_DOCUMENT_BYTES = 1 << 20
@@ -77,6 +78,4 @@ def read_document(path: Path, schema: type[T]) -> T | None:
     try:
         return TypeAdapter(schema).validate_python(value)
     except ValidationError as error:
-        first = error.errors()[0]
-        field = ".".join(map(str, first["loc"])) or "document"
-        raise DocumentError(f"{path} is invalid: {field}: {first['msg']}") from error
+        raise DocumentError(f"{path} is invalid: {first_problem(error)}") from error

@@ -65,14 +65,14 @@ def test_targets_round_trip() -> None:
 @pytest.mark.parametrize(
     ("content", "message"),
     [
-        (b"{", "not JSON"),
-        (b"[]", "version 1"),
-        (b'{"version": 2, "source": "a", "targets": []}', "version 1"),
-        (b'{"version": 1, "source": "a"}', "no list"),
-        (b'{"version": 1, "source": "a b", "targets": []}', "not a host name"),
-        (b'{"version": 1, "source": "a", "targets": [{"host": "b"}]}', "without an address"),
+        (b"{", "Invalid JSON"),
+        (b"[]", "object"),
+        (b'{"version": 2, "source": "a", "targets": []}', "^version: "),
+        (b'{"version": 1, "source": "a"}', "^targets: "),
+        (b'{"version": 1, "source": "a b", "targets": []}', "^source: "),
+        (b'{"version": 1, "source": "a", "targets": [{"host": "b"}]}', "^targets.0.address: "),
         (b'{"version": 1, "source": "a", "targets": [{"host": "b", "address": "-"}]}', "neither an IP"),
-        (b'{"version": 1, "source": "a", "targets": [{"host": 7, "address": "::1"}]}', "not a host name"),
+        (b'{"version": 1, "source": "a", "targets": [{"host": 7, "address": "::1"}]}', "^targets.0.host: "),
     ],
 )
 def test_invalid_targets_file_is_rejected(content: bytes, message: str) -> None:

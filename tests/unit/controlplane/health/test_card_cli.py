@@ -19,6 +19,7 @@ from controlplane.health.card_cli import (
     CardCliError,
     parse_card_list,
 )
+from controlplane.model.nvme import CardPath
 from tests.support.waiting import eventually
 
 GOOD: dict[str, Any] = {
@@ -55,6 +56,8 @@ def test_drive_warnings_are_bounded_and_printable() -> None:
     [
         {"id": "a/b"},
         {"id": 7},
+        {"id": "xdp0\n"},
+        {"uuid": "\x1b"},
         {"serial": ""},
         {"serial": "L0/P0"},
         {"serial": "x" * 21},
@@ -72,8 +75,16 @@ def test_drive_warnings_are_bounded_and_printable() -> None:
     ],
 )
 def test_one_bad_card_makes_the_whole_list_unusable(change: dict[str, Any]) -> None:
-    with pytest.raises(CardCliError):
+    [field] = change
+    with pytest.raises(CardCliError, match=rf"cards\.1\.{field}") as refused:
         parse_card_list(listing(GOOD | {"id": "xdp1", "serial": "L0P1"}, GOOD | change))
+    assert len(str(refused.value)) < 300
+
+
+def test_output_cannot_turn_off_authentication() -> None:
+    address = {"transport": "tcp", "traddr": "127.0.0.1", "trsvcid": 4420, "insecure_skip_verify": True}
+    [card] = parse_card_list(listing(GOOD | {"addresses": [address, address]}))
+    assert card.paths == (CardPath("tcp", "127.0.0.1", "4420"),)
 
 
 @pytest.mark.parametrize("text", ["", "[]", "{}", '{"cards": {}}', "[" * 5000, '{"cards": [null]}'])
@@ -85,7 +96,7 @@ def test_malformed_output_is_an_error(text: str) -> None:
 def test_device_listed_twice_and_too_many_cards_are_errors() -> None:
     with pytest.raises(CardCliError, match="twice"):
         parse_card_list(listing(GOOD, GOOD))
-    with pytest.raises(CardCliError, match="more than"):
+    with pytest.raises(CardCliError, match="at most 256"):
         parse_card_list(listing(*(GOOD | {"id": f"xdp{n}"} for n in range(300))))
 
 
@@ -113,10 +124,10 @@ async def test_command_is_run(tmp_path: Path) -> None:
     ("body", "expected"),
     [
         (f"echo '{listing(GOOD)}'; exit 3", "exited with code 3"),
-        ("echo garbage", "not JSON"),
+        ("echo garbage", "Invalid JSON"),
         ("printf '\\377\\376'", "not UTF-8"),
         ("head -c 3000000 /dev/zero", "more than"),
-        ("true", "not JSON"),
+        ("true", "Invalid JSON"),
     ],
 )
 async def test_failing_command_is_an_error(tmp_path: Path, body: str, expected: str) -> None:
