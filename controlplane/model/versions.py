@@ -38,9 +38,6 @@ class GatewayVersions:
     refusals: Annotated[tuple[_Refusal, ...], Field(max_length=MAX_REFUSALS)]
 
     def alarms(self, hostname: str) -> Iterator[Alarm]:
-        if not self.control.commit:
-            text = "the gateway predates akv 0.1, so it serves no released client; upgrade it"
-            yield refusal_alarm(hostname, text)
         for refusal in self.refusals:
             yield refusal_alarm(hostname, refusal)
 

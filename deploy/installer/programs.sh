@@ -289,9 +289,6 @@ install_etcd() {
 # ---- the switch ---------------------------------------------------------------------------------------
 put_switch() {
   ln -sfn "${build#"$home"/}" $home/venv.new
-  # A link cannot replace a directory, so move the directory to $builds. remove_old_builds deletes it once it
-  # is unused.
-  [[ -L $home/venv || ! -e $home/venv ]] || mv -T $home/venv $builds/replaced
   mv -T $home/venv.new $home/venv
   sync $home
 }

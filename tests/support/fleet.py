@@ -29,7 +29,6 @@ from tests.support.waiting import eventually
 
 SECONDS = 60.0
 MAX_MESSAGE = 4 << 20
-FEATURES = ("logs", "logs-follow", "fabric-scan", "fabric-test", "remove-weights", "drain")
 
 
 class FleetHost:
@@ -166,7 +165,6 @@ class SimAgent:
     node_id: str
     channel: grpc.aio.Channel
     incarnation: int = 1
-    features: tuple[str, ...] = FEATURES
     sequence: int = 0
     received: list[pb.LeaderMessage] = field(default_factory=list)
     on_message: Callable[[pb.LeaderMessage], Any] | None = None
@@ -194,7 +192,6 @@ class SimAgent:
             "node_id": self.node_id,
             "incarnation": self.incarnation,
             "agent_version": "0.1.0",
-            "features": self.features,
             "gpus": gpus,
             "memory_total_bytes": 1 << 40,
             "engines": pb.EnginesReport(versions={"vllm": "1"}),

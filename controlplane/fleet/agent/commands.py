@@ -21,6 +21,7 @@ from controlplane.fleet.agent.shards.spec import SpecError
 from controlplane.fleet.agent.shards.supervisor import StartRejectedError, Supervisor
 from controlplane.fleet.agent.weights.cache import WeightCache
 
+# A leader of commit f5619578 sends only the requests that Register lists.
 FEATURES = ("logs", "logs-follow", "fabric-scan", "fabric-test", "remove-weights", "drain", "doctor")
 AGENT_LOG = "agent"
 MAX_TASKS = 64

@@ -158,16 +158,6 @@ async def test_without_adapters_the_network_is_tested_over_tcp(fleet: FleetFixtu
         assert (outcome.returncode, problem in outcome.stderr) == (1, True), outcome.stderr
 
 
-async def test_agent_without_fabric_test_feature_is_rejected(fleet: FleetFixture) -> None:
-    await fleet.node("gpu-1", 1, two_rails)
-    async with fleet.host.agent("gpu-2", features=("logs",)) as old:
-        await old.connect()
-        await old.receive("ack")
-        outcome = await fleet.cli("fleet", "fabrics", "test", "gpu-2", "gpu-1")
-        assert outcome.returncode == 1
-        assert "node gpu-2 runs agent 0.1.0, which does not support fabric tests" in outcome.stderr
-
-
 async def test_failed_scan_is_a_problem(fleet: FleetFixture) -> None:
     tool = fleet.tools / "ibnetdiscover"
     tool.write_text("#!/bin/sh\necho no permission; exit 3\n")

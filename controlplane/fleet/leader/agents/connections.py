@@ -31,11 +31,9 @@ class Connection:
     `writing_since` is the monotonic time at which the current write began, or None when idle.
     """
 
-    def __init__(self, node_id: str, incarnation: int, features: frozenset[str], version: str) -> None:
+    def __init__(self, node_id: str, incarnation: int) -> None:
         self.node_id = node_id
         self.incarnation = incarnation
-        self.features = features
-        self.version = version
         self.outbox: asyncio.Queue[pb.LeaderMessage] = asyncio.Queue(QUEUE_MESSAGES)
         self.closed: asyncio.Future[DisconnectReason] = asyncio.get_running_loop().create_future()
         self.writing_since: float | None = None

@@ -41,17 +41,6 @@ MAX_TEST_SECONDS = 600
 # A request can have several responses: a test server reports its port and then its result.
 _MAX_RESPONSES = 4
 
-# The first agent version that supports each entry of Register.features.
-FEATURE_SINCE = {
-    "logs": "0.1.0",
-    "logs-follow": "0.1.0",
-    "fabric-scan": "0.1.0",
-    "fabric-test": "0.1.0",
-    "remove-weights": "0.1.0",
-    "drain": "0.1.0",
-    "doctor": "0.1.0",
-}
-
 R = TypeVar("R")
 
 log = get_logger("fleet-requests")
@@ -118,31 +107,11 @@ class AgentRequests:
     def __len__(self) -> int:
         return len(self._pending)
 
-    def require_feature(self, node_id: str, feature: str, description: str) -> Connection:
-        """Return the stream of a node whose agent supports `feature`.
-
-        Raises:
-            Unavailable: The node is disconnected.
-            RequestError: The agent does not support the feature, which the message calls `description`.
-        """
-        connection = self._connections.get(node_id)
-        if feature not in connection.features:
-            raise RequestError(
-                f"node {node_id} runs agent {connection.version or 'of unknown version'}, which does not "
-                f"support {description}; upgrade it to {FEATURE_SINCE[feature]} or later"
-            )
-        return connection
-
-    def require_fabric_test(self, node_id: str) -> Connection:
-        return self.require_feature(node_id, "fabric-test", "fabric tests")
-
     @contextlib.contextmanager
-    def send(
-        self, node_id: str, feature: str, description: str, message: pb.LeaderMessage
-    ) -> Iterator[PendingRequest]:
+    def send(self, node_id: str, description: str, message: pb.LeaderMessage) -> Iterator[PendingRequest]:
         """Send a request under a new ID, and accept responses until the context exits."""
-        connection = self.require_feature(node_id, feature, description)
-        request_id = f"{feature}-{next(self._ids)}"
+        connection = self._connections.get(node_id)
+        request_id = f"request-{next(self._ids)}"
         getattr(message, message.WhichOneof("message") or "").request_id = request_id
         pending = PendingRequest(request_id, connection, description, asyncio.Queue(_MAX_RESPONSES))
         self._pending[request_id] = pending
@@ -167,8 +136,7 @@ class AgentRequests:
         if not 0 <= lines <= MAX_LOG_LINES:
             raise InvalidRequest(f"{lines} lines requested; use 1 to {MAX_LOG_LINES}")
         request = pb.LogsRequest(source=source or "agent", lines=lines or 100, cursor=cursor)
-        feature = "logs-follow" if cursor else "logs"
-        with self.send(node_id, feature, "log requests", pb.LeaderMessage(logs_request=request)) as pending:
+        with self.send(node_id, "log requests", pb.LeaderMessage(logs_request=request)) as pending:
             response = await pending.next(pb.LogsResponse, LOGS_SECONDS)
         if response.error:
             known = f"; available logs: {', '.join(response.sources)}" if response.sources else ""
@@ -177,10 +145,10 @@ class AgentRequests:
 
     async def scan_fabric(self, node_id: str, hca: str, port: int) -> pb.FabricScanResponse:
         message = pb.LeaderMessage(fabric_scan_request=pb.FabricScanRequest(hca=hca, port=port))
-        with self.send(node_id, "fabric-scan", "fabric scans", message) as pending:
+        with self.send(node_id, "fabric scans", message) as pending:
             response = await pending.next(pb.FabricScanResponse, SCAN_SECONDS)
         if response.error or not response.topology.links:
-            reason = response.error or "its agent sent no topology; upgrade the agent"
+            reason = response.error or "the scan found no links"
             raise RequestError(f"node {node_id} could not map the fabric of {hca}/{port}: {reason}")
         return response
 
@@ -199,7 +167,7 @@ class AgentRequests:
         seconds = client[1].seconds
         if not 1 <= seconds <= MAX_TEST_SECONDS:
             raise InvalidRequest(f"invalid test duration {seconds} s; use 1 to {MAX_TEST_SECONDS}")
-        self.require_fabric_test(client[0])  # do not start the server if the client cannot run the test
+        self._connections.get(client[0])  # Do not start the server if the client is disconnected.
         limit = fabric_test_deadline(seconds)
         with self._test(*server) as server_call:
             listening = await server_call.next(Message, limit)
@@ -219,7 +187,7 @@ class AgentRequests:
         The cancellation stops the test process if the other side fails or the caller is cancelled.
         """
         message = pb.LeaderMessage(fabric_test_request=request)
-        with self.send(node_id, "fabric-test", "fabric tests", message) as pending:
+        with self.send(node_id, "fabric tests", message) as pending:
             try:
                 yield pending
             finally:
@@ -230,7 +198,7 @@ class AgentRequests:
 
     async def doctor(self, node_id: str, cards: Sequence[plan_pb2.CardTarget]) -> pb.DoctorResponse:
         message = pb.LeaderMessage(doctor_request=pb.DoctorRequest(cards=cards))
-        with self.send(node_id, "doctor", "node checks", message) as pending:
+        with self.send(node_id, "node checks", message) as pending:
             response = await pending.next(pb.DoctorResponse, DOCTOR_SECONDS)
         if response.error:
             raise RequestError(f"node {node_id} could not run the checks: {response.error}")
@@ -241,7 +209,7 @@ class AgentRequests:
         if not 1 <= len(paths) <= MAX_PATHS:
             raise InvalidRequest(f"{len(paths)} paths given; use 1 to {MAX_PATHS}")
         message = pb.LeaderMessage(remove_weights=pb.RemoveWeights(paths=paths))
-        with self.send(node_id, "remove-weights", "requests to remove weights", message) as pending:
+        with self.send(node_id, "requests to remove weights", message) as pending:
             response = await pending.next(pb.RemoveWeightsResponse, REMOVE_SECONDS)
         if response.error:
             raise RequestError(f"node {node_id} removed nothing: {response.error}")

@@ -192,9 +192,7 @@ class AgentServicer(agent_pb2_grpc.AgentServiceServicer):
 
     def _open_connection(self, term: LeaderTerm, register: pb.Register) -> Connection:
         """Create the connection with Ack and Provision queued first."""
-        connection = Connection(
-            register.node_id, register.incarnation, frozenset(register.features), register.agent_version
-        )
+        connection = Connection(register.node_id, register.incarnation)
         ack = pb.Ack(
             leader=self._host, leader_version=self._version, heartbeat_seconds=term.timeouts.heartbeat
         )

@@ -216,6 +216,7 @@ class FabricOperations:
 
     def __init__(self, term: LeaderTerm) -> None:
         self._inventory = term.inventory
+        self._connections = term.connections
         self._requests = term.requests
         self._scanner = term.scanner
         self._clock = term.clock
@@ -301,12 +302,12 @@ class FabricOperations:
         return _test_response(response, rate)
 
     def _pair(self, client: str, server: str) -> tuple[NodeFacts, NodeFacts]:
-        """Return the inventory of both nodes, after checking that their agents support bandwidth tests."""
+        """Return the inventory of both nodes, after checking that their agents are connected."""
         if client == server:
             raise InvalidRequest(f"{client[:80]!r} is both client and server: name two different nodes")
         sides = self._facts(client), self._facts(server)
         for side in sides:
-            self._requests.require_fabric_test(side.node_id)
+            self._connections.get(side.node_id)
         return sides
 
     def _facts(self, node_id: str) -> NodeFacts:

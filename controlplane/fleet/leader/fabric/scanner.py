@@ -238,13 +238,10 @@ class FabricScanner:
             self._record_event("fabric", subject, text)
 
     def _active_ports(self) -> Iterator[tuple[str, pb.IbPort]]:
-        """Yield the active InfiniBand ports of the ready nodes that support scans, sorted by node."""
+        """Yield the active InfiniBand ports of the ready nodes, sorted by node."""
         for name, node in sorted(self._inventory.nodes.items()):
             if node.state is not NodeState.READY or node.facts is None or not self._connections.is_open(name):
                 continue
-            if "fabric-scan" in self._connections.get(name).features:
-                yield from (
-                    (name, port)
-                    for port in node.facts.ports
-                    if port.state == ACTIVE and port.link_layer != ETHERNET
-                )
+            for port in node.facts.ports:
+                if port.state == ACTIVE and port.link_layer != ETHERNET:
+                    yield name, port

@@ -33,7 +33,6 @@ class NodeView:
     fabrics: frozenset[str] = frozenset()
     unclaimed_gpus: frozenset[str] = frozenset()
     unclaimed_shards: frozenset[str] = frozenset()
-    can_drain: bool = True
     has_gateway: bool = False
 
 

@@ -245,9 +245,9 @@ def _plan_eviction(snapshot: PlannerInput, assignment: Assignment, result: Plan)
 def _drain_or_stop(
     snapshot: PlannerInput, assignment: Assignment, placement: Placement, result: Plan
 ) -> None:
-    status, node = snapshot.statuses[placement.shard_id], snapshot.nodes[placement.node_id]
+    status = snapshot.statuses[placement.shard_id]
     seconds = assignment.profile.drain_seconds
-    if status.phase is Phase.RUNNING and seconds > 0 and node.can_drain:
+    if status.phase is Phase.RUNNING and seconds > 0:
         result.drain.append(Drain(assignment, placement))
         return
     _plan_stop(snapshot, assignment, placement, result)

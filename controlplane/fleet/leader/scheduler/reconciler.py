@@ -437,7 +437,6 @@ def _build_view(node: Node, inputs: _ViewInputs) -> NodeView:
         fabrics=frozenset(facts.fabric_names),
         unclaimed_gpus=inputs.unclaimed_gpus,
         unclaimed_shards=inputs.unclaimed_shards,
-        can_drain="drain" in facts.register.features,
         has_gateway=facts.register.HasField("gateway"),
     )
 

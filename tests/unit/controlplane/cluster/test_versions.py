@@ -84,13 +84,6 @@ def test_refusal_is_an_alarm_until_its_gateway_is_gone() -> None:
     assert not table.summary(REPORT_TTL_SECONDS).version_alarms
 
 
-def test_gateway_that_states_no_version_is_named() -> None:
-    table = ReportTable(0.0)
-    table.add("pod", pb.ReportGatewayRequest(gateway_id=str(uuid4())), 0.0)
-    [alarm] = table.summary(0.0).version_alarms
-    assert "predates akv 0.1" in alarm.text
-
-
 def test_dataplane_that_accepts_no_plan_is_named() -> None:
     [text] = alarms_of(dataplane_pb2.GetStatusResponse(version="9.0"))
     assert "akv-dataplane is akv 9.0" in text

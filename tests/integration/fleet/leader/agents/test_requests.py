@@ -1,4 +1,4 @@
-"""Requests to agents: response matching, deadlines and feature negotiation."""
+"""Requests to agents: response matching and deadlines."""
 
 from __future__ import annotations
 
@@ -177,20 +177,6 @@ async def test_response_from_wrong_node_is_dropped(host: FleetHost) -> None:
         assert not task.done()
         await target.send(logs_response=pb.LogsResponse(request_id=request.request_id, lines=["genuine"]))
         assert list((await task).lines) == ["genuine"]
-
-
-async def test_unsupported_request_names_required_version(
-    host: FleetHost,
-) -> None:
-    async with await connected(host, features=("logs",)) as agent, host.operator() as stub:
-        with pytest.raises(RequestError, match=r"agent 0\.1\.0, .* fabric scans; upgrade it to 0\.1\.0"):
-            await host.term.requests.scan_fabric("gpu-1", "mlx5_0", 1)
-        request = fleet_pb2.RemoveNodeWeightsRequest(node_id="gpu-1", paths=["/w"])
-        with pytest.raises(grpc.aio.AioRpcError) as caught:
-            await stub.RemoveNodeWeights(request, timeout=SECONDS)
-        assert caught.value.code() is grpc.StatusCode.FAILED_PRECONDITION
-        await agent.receive("provision")
-        assert [m.WhichOneof("message") for m in agent.received] == ["ack", "provision"]
 
 
 async def test_disconnected_and_unknown_nodes_give_different_errors(host: FleetHost) -> None:

@@ -366,18 +366,6 @@ async def test_scale_to_zero_drains_shards(host: FleetHost) -> None:
         assert (await stub.GetModels(fleet_pb2.GetModelsRequest(), timeout=SECONDS)).models == []
 
 
-async def test_agent_without_drain_feature_gets_a_stop(
-    host: FleetHost,
-) -> None:
-    async with agent_of(host, features=("logs",)) as agent:
-        await agent.connect()
-        await apply(host, model())
-        await wait_shard(host, "m-0-0", pb.SHARD_STATE_RUNNING)
-        await apply(host, model(replicas=0))
-        await agent.receive("stop_shard")
-        assert agent.of_kind("drain_shard") == []
-
-
 async def test_drain_node_and_undo(host: FleetHost) -> None:
     async with agent_of(host, "a") as a, agent_of(host, "b") as b, host.operator() as stub:
         await a.connect()

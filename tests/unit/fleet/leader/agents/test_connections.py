@@ -9,7 +9,7 @@ from controlplane.fleet.leader.agents.connections import Connection, Connections
 
 async def test_only_stalled_stream_is_closed() -> None:
     connections = Connections()
-    stuck, idle = (Connection(node, 1, frozenset(), "") for node in ("stuck", "idle"))
+    stuck, idle = (Connection(node, 1) for node in ("stuck", "idle"))
     for connection in (stuck, idle):
         connections.attach(connection)
     stuck.writing_since = 100.0
