@@ -47,10 +47,6 @@ class AkvServer(Process):
     def dataplane_pid(self) -> int:
         return self._child_pid("-m dataplane")
 
-    @property
-    def control_pid(self) -> int:
-        return self._child_pid("-m controlplane.apps.akv_control")
-
     def _child_pid(self, command: str) -> int:
         [pid] = (
             process.pid

@@ -33,7 +33,8 @@ from controlplane.base.addresses import HostPort, parse_host_port
 from controlplane.base.tasks import take_event
 from controlplane.cluster.gateway.members import MemberSource
 from controlplane.cluster.gateway.reader import ClusterReader
-from controlplane.gateway.control import MIN_READ_INTERVAL
+from controlplane.cluster.gateway.reports import send_reports
+from controlplane.cluster.gateway.source import MIN_READ_INTERVAL
 from controlplane.gateway.reporter import GatewayReporter
 from controlplane.model.cards import Health
 from controlplane.model.debounce import PollLimits
@@ -95,7 +96,9 @@ class Gateway:
         await asyncio.sleep(delay)
         try:
             await asyncio.gather(
-                self._poll(), self._reader.run_member_refresh(POLL_SECONDS), self._reporter.run(self._hosts)
+                self._poll(),
+                self._reader.run_member_refresh(POLL_SECONDS),
+                send_reports(self._reporter, self._hosts),
             )
         finally:
             await self._reader.close()

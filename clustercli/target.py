@@ -7,7 +7,8 @@ from pathlib import Path
 
 import grpc
 
-from controlplane.base.addresses import AddressError, is_ip_address, is_loopback, parse_host_port, unix_target
+from controlplane.base.addresses import AddressError, is_ip_address, is_loopback, parse_host_port
+from controlplane.base.unix_sockets import unix_target
 from controlplane.gateway.server_paths import SYSTEM_PATHS, default_paths, may_be_served
 from controlplane.security.credentials import CredentialFiles, Credentials, CredentialsError
 from controlplane.security.tls_channel import TLS_OPTIONS, channel_credentials

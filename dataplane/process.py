@@ -13,12 +13,12 @@ from pathlib import Path
 import grpc
 
 from akv.v1 import cache_pb2, dataplane_pb2_grpc, plan_pb2
-from controlplane.base.addresses import unix_target
 from controlplane.base.logging import get_logger, log_start
 from controlplane.base.output import drain_stderr
 from controlplane.base.probes import serve_probes
 from controlplane.base.tasks import until_first
 from controlplane.base.units import format_bytes
+from controlplane.base.unix_sockets import unix_target
 from controlplane.gateway.config.namespace_secrets import load_namespace_secrets
 from controlplane.gateway.config.program import handle_signals
 from controlplane.gateway.config.reload import ConfigSource

@@ -82,7 +82,7 @@ class _Comparison:
         self._drive_readers = {LOCAL_READ: server.dataplane_pid, TCP_READ: card_pid}
         self._pids = {
             CLIENT: [os.getpid()],
-            GATEWAY: [server.dataplane_pid, server.control_pid, server.pid],
+            GATEWAY: [server.dataplane_pid, server.pid],
             CARD: [card_pid],
         }
         settings = ConnectorOptions(str(server.paths.gateway_socket), lookup_timeout=60, io_timeout=60)

@@ -114,13 +114,6 @@ def bracketed(host: str) -> str:
     return f"[{host}]" if ":" in host else host
 
 
-def unix_target(path: str) -> str:
-    """Return the gRPC address of a Unix socket. gRPC parses it as a URI, so `#`, `?` and `%` need escapes."""
-    escaped = re.sub("[#?%]", lambda match: f"%{ord(match[0]):02X}", path)
-    # In a URI, two leading slashes would make the first directory a host name.
-    return "unix:" + re.sub("^/+", "/", escaped)
-
-
 def is_ip_address(host: str) -> bool:
     """Return True for an IP address, and False for a host name or anything else."""
     try:

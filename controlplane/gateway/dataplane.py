@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass
 import grpc
 
 from akv.v1 import cache_pb2, dataplane_pb2, dataplane_pb2_grpc, plan_pb2
-from controlplane.base.addresses import unix_target
+from controlplane.base.unix_sockets import unix_target
 from controlplane.base.version import package_version
 from controlplane.model.generations import GenerationTable
 from controlplane.model.namespace_names import MAX_PLAN_BYTES, Clear, ClearTable

@@ -122,36 +122,46 @@ _PATH_METRICS: dict[str, tuple[str, Callable[[dataplane_pb2.PathStatus], float]]
 
 
 @dataclass(frozen=True, slots=True)
-class GatewayStatus:
-    """Contents of the status file.
+class ClusterStatus:
+    """The state of a gateway's connection to its cluster.
 
     Attributes:
-        last_answer: Unix time of the last successful cluster read, or None if there was none.
-        dataplane: None while the dataplane is unreachable.
+        last_answer: Unix time of the last successful read, or None if there was none.
         certificate_expiry: Unix times by certificate, `leaf` or `ca`.
-        reload_failed: The control process rejected the latest configuration.
-        started: Unix time at which the control process started.
-        written: Unix time at which this status was collected.
     """
 
-    plan: GatewayPlan | None
-    cluster_mode: bool
     stale: bool
     last_answer: float | None
     slots_moved: int
     cards_without_slot: int
     problems: int
+    certificate_expiry: Mapping[str, float]
+
+
+@dataclass(frozen=True, slots=True)
+class GatewayStatus:
+    """Contents of the status file.
+
+    Attributes:
+        cluster: None if the gateway's cards come from no cluster.
+        dataplane: None while the dataplane is unreachable.
+        reload_failed: The control loop rejected the latest configuration.
+        started: Unix time at which the control loop started.
+        written: Unix time at which this status was collected.
+    """
+
+    plan: GatewayPlan | None
+    cluster: ClusterStatus | None
     plan_in_sync: bool
     dataplane: dataplane_pb2.GetStatusResponse | None
-    certificate_expiry: Mapping[str, float]
     reload_failed: bool
     started: float
     written: float
 
     def collect(self) -> Iterator[Metric]:
         """Yield the metric families, as a prometheus-client collector."""
-        if self.cluster_mode:
-            yield from _cluster_metrics(self)
+        if self.cluster is not None:
+            yield from _cluster_metrics(self.cluster)
         if self.plan is not None:
             labels = {"fingerprint": self.plan.fingerprint}
             yield _family("cluster_slot_plan_info", "Fingerprint of the slot plan.", [(labels, 1)])
@@ -189,7 +199,7 @@ def _process_metrics(status: GatewayStatus) -> Iterator[Metric]:
     yield _family("config_last_reload_successful", "0 if the latest configuration was rejected.", reloads)
 
 
-def _cluster_metrics(status: GatewayStatus) -> Iterator[Metric]:
+def _cluster_metrics(status: ClusterStatus) -> Iterator[Metric]:
     yield _gauge("cluster_answered", "1 if the last cluster read succeeded, 0 if stale.", not status.stale)
     if status.last_answer is not None:
         yield _gauge("cluster_last_answer_timestamp_seconds", "Time of the last read.", status.last_answer)

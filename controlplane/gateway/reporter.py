@@ -1,4 +1,4 @@
-"""Reports the gateway's namespaces, traffic, drain progress and card faults to the cluster."""
+"""Builds the report of a gateway's namespaces, traffic, drain progress and card faults."""
 
 from __future__ import annotations
 
@@ -6,30 +6,15 @@ import asyncio
 import socket
 import time
 from collections.abc import Iterable
-from functools import partial
 
-import grpc
-
-from akv.v1 import cache_pb2, cache_pb2_grpc, dataplane_pb2
-from controlplane.base.backoff import Backoff
-from controlplane.base.logging import get_logger
-from controlplane.base.tasks import take_event
+from akv.v1 import cache_pb2, dataplane_pb2
 from controlplane.base.version import package_commit, package_version
-from controlplane.cluster.gateway.members import MembersError, MemberSource
 from controlplane.gateway.traffic import IdleDetector, Reading, SaturationDetector, TrafficSampler
 from controlplane.model.alarms import CONNECTION_LIMIT, INCOMPATIBLE_VERSION, SATURATED, SLOW
 from controlplane.model.compatibility import refusal_between
-from controlplane.model.namespaces import MAX_UNENCRYPTED_PATHS, REPORT_SECONDS
+from controlplane.model.namespaces import MAX_UNENCRYPTED_PATHS
 from controlplane.model.plan import GatewayPlan
 from controlplane.model.versions import MAX_REFUSAL_CHARS, MAX_REFUSALS
-
-log = get_logger("reporter")
-
-CALL_SECONDS = 5.0
-MIN_INTERVAL_SECONDS = 0.5
-# The retry delay must be well below REPORT_WARMUP_SECONDS, the time within which a new leader expects a
-# report from every gateway.
-MAX_RETRY_SECONDS = 3.0
 
 
 def _dataplane_refusal(status: dataplane_pb2.GetStatusResponse) -> str | None:
@@ -39,7 +24,7 @@ def _dataplane_refusal(status: dataplane_pb2.GetStatusResponse) -> str | None:
 def _refusals(status: dataplane_pb2.GetStatusResponse) -> list[str]:
     """List the release incompatibilities with the dataplane, the cards and the clients.
 
-    The list is cut to `MAX_REFUSALS` - 1 entries, so that `_send` can append the cluster's refusal. Refused
+    The list is cut to `MAX_REFUSALS` - 1 entries, so that the cluster's refusal can be appended. Refused
     clients come last, because any client could otherwise push the other entries out of the list.
     """
     cards = (
@@ -101,7 +86,7 @@ class ReportBuilder:
 
 
 class GatewayReporter:
-    """Sends the gateway's report on every change, and periodically so that the report does not expire."""
+    """Keeps the gateway's next report. `changed` is set when the report should be sent early."""
 
     def __init__(self) -> None:
         self._builder = ReportBuilder()
@@ -112,7 +97,11 @@ class GatewayReporter:
         self._sampler = TrafficSampler()
         self._idle = IdleDetector()
         self._saturation = SaturationDetector()
-        self._changed = asyncio.Event()
+        self.changed = asyncio.Event()
+
+    @property
+    def has_status(self) -> bool:
+        return self._reading is not None
 
     def update(self, status: dataplane_pb2.GetStatusResponse, plan: GatewayPlan | None) -> None:
         """Build the next report from a status that the dataplane has just returned.
@@ -134,29 +123,7 @@ class GatewayReporter:
         self._report.idle = self._idle.is_idle(self._reading)
         self._report.capacity.saturated = self._saturation.was_saturated(self._reading)
         if self._report != previous or self._idle.has_first_traffic:
-            self._changed.set()
-
-    async def run(self, hosts: MemberSource) -> None:
-        """Send reports through `hosts` until cancelled. Failures are logged and retried with a backoff."""
-        backoff = Backoff(MIN_INTERVAL_SECONDS, MAX_RETRY_SECONDS)
-        failing = False
-        while True:
-            repeat = REPORT_SECONDS if self._reading is not None else None
-            await take_event(self._changed, backoff.next() if failing else repeat)
-            try:
-                await hosts.call_current(partial(self._send, hosts.refusal))
-            except MembersError as error:
-                if not failing:
-                    log.warning("Gateway report failed", error=str(error))
-                failing = True
-            else:
-                # After a failure, the retry delivered an old traffic sample. Report the newer traffic
-                # promptly.
-                if failing:
-                    self._changed.set()
-                failing = False
-                backoff.reset()
-            await asyncio.sleep(MIN_INTERVAL_SECONDS)
+            self.changed.set()
 
     def next_report(self) -> cache_pb2.ReportGatewayRequest:
         """Return the report to send. `update` must already have accepted at least one status.
@@ -179,11 +146,3 @@ class GatewayReporter:
     def acknowledge(self) -> None:
         """Record that the last report was delivered, so that `next_report` takes a new traffic sample."""
         self._sampler.acknowledge()
-
-    async def _send(self, refusal: str | None, channel: grpc.aio.Channel) -> None:
-        stub: cache_pb2_grpc.CacheServiceAsyncStub = cache_pb2_grpc.CacheServiceStub(channel)
-        report = self.next_report()
-        if refusal is not None:
-            report.refusals.append(refusal[:MAX_REFUSAL_CHARS])
-        await stub.ReportGateway(report, timeout=CALL_SECONDS)
-        self.acknowledge()

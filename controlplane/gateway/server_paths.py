@@ -17,6 +17,8 @@ from controlplane.base.user_namespace import is_mapped, unmapped_uid
 # The environment variable that sets `--dir` for the commands of `akv`.
 DIRECTORY_VARIABLE = "AKV_DIR"
 HOST_DIRECTORY_PREFIX = "server-"
+# A Unix socket path is limited to 107 bytes, and the longest socket path adds 27 bytes to the directory.
+MAX_DIRECTORY_BYTES = 80
 # The name of an ordinary user's directory in version 1, which server/earlier_directory.py migrates.
 EARLIER_DIRECTORY = "server"
 _ENGINES_SOCKET = Path("engines/gateway.sock")

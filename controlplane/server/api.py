@@ -18,8 +18,8 @@ from google.protobuf.message import Message
 from akv.v1 import cache_pb2
 from akv.v1 import cluster_pb2 as pb
 from akv.v1.dataplane_pb2 import CardStatus
-from controlplane.base.addresses import unix_target
 from controlplane.base.request_errors import HOST_METADATA, RequestError, Unavailable
+from controlplane.base.unix_sockets import unix_target
 from controlplane.model.cards import Health
 from controlplane.model.nvme import MAX_CARD_LIMIT
 from controlplane.server.card import address_text

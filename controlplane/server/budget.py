@@ -14,7 +14,7 @@ from controlplane.model.nvme import DEFAULT_CARD_LIMIT, QUEUE_MEMORY_BYTES
 from controlplane.server.errors import ServerError
 
 _MIB = 1 << 20
-# Memory for `akv serve` itself, akv-control and the commands that both run.
+# Memory for `akv serve` itself, with the control loop, and for the commands that it runs.
 _CONTROL_BYTES = 224 * _MIB
 # Memory for the dataplane, excluding its arenas and queues (dataplane/resources.py).
 _DATAPLANE_BYTES = 256 * _MIB

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import math
+import os
 import re
 import subprocess
 from collections.abc import Collection, Iterable, Sequence
@@ -16,11 +17,13 @@ from typing import Any, Literal
 
 from controlplane.base.addresses import bracketed
 from controlplane.base.bounded_command import CommandError, run_bounded
+from controlplane.base.files import file_version
 from controlplane.base.logging import get_logger
 from controlplane.base.programs import find_program
 from controlplane.base.reserved_port import ReservedPort
 from controlplane.base.tasks import until_first
 from controlplane.health.card_cli import MAX_OUTPUT_BYTES, CardCli, CardCliError, ListedCard
+from controlplane.health.card_metrics import CardCollector, CardReader
 from controlplane.model.nvme import CardPath, DriveWarning
 from controlplane.server.child import POLL_SECONDS, Child
 from controlplane.server.drives.access import DriveAccess, DrivesChangedError, OpenDrives, Request
@@ -36,21 +39,56 @@ _COMMAND_SECONDS = 5.0
 _OWN_SERIAL = re.compile("AKV[0-9A-F]{12}")
 
 
-@dataclass(frozen=True, slots=True)
 class CardHost:
-    """Runs the management commands of `akv-softcard`.
+    """Lists the host's cards, and runs the management commands of `akv-softcard`.
 
-    `records` is the `--state-dir` in which each of the host's cards records its identity and state.
+    Attributes:
+        records: The `--state-dir` in which each of the host's cards records its identity and state.
+        card_exits: How often a card's process has ended, which changes its state but not its record.
     """
 
-    records: Path
+    def __init__(self, records: Path) -> None:
+        self.records = records
+        self.card_exits = 0
+        self._cli = CardCli(self._command("list", "--json"))
+        self._reader = CardReader(self._cli, max_age=math.inf)
+        self._listing_lock = asyncio.Lock()
+        self._listed_version: object = None
 
     def _command(self, name: str, *arguments: str) -> list[str]:
         return [find_program("akv-softcard"), name, f"--state-dir={self.records}", *arguments]
 
-    @property
-    def cli(self) -> CardCli:
-        return CardCli(self._command("list", "--json"))
+    async def listing(self) -> CardCollector:
+        """Return the cards' records. A process lists them only if a record has changed, or a card has ended.
+
+        A card that waits for a drive or loads its index has a record, but no control socket yet.
+        """
+        async with self._listing_lock:
+            version = (self.card_exits, await asyncio.to_thread(self._record_versions))
+            reading = await self._reader.read(refresh=version != self._listed_version)
+            self._listed_version = None if reading.error else version
+            return CardCollector(reading, self._reader.failures)
+
+    def _record_versions(self) -> dict[Path, object]:
+        return {path: file_version(path) for path in self.records.glob("*.card.json")}
+
+    async def ask(self, serial: str, request: str) -> dict[str, Any]:
+        """Send a request to a card's control socket (softcard/cli/control.hpp), and return the response.
+
+        Raises:
+            OSError, ValueError: The card does not answer in time, or its response is invalid.
+        """
+        async with asyncio.timeout(_COMMAND_SECONDS):
+            # The directory's descriptor keeps the socket's path below the limit of 107 bytes.
+            directory = os.open(self.records, os.O_PATH)
+            try:
+                path = f"/proc/self/fd/{directory}/{serial}.card.sock"
+                reader, writer = await asyncio.open_unix_connection(path, limit=MAX_OUTPUT_BYTES)
+            finally:
+                os.close(directory)
+            with closing(writer):
+                writer.write(f"{request}\n".encode())
+                return dict(json.loads(await reader.readline()))
 
     async def run(self, name: str, *arguments: str) -> bytes:
         """Run the `akv-softcard` subcommand `name`, and return its output.
@@ -66,7 +104,7 @@ class CardHost:
         Raises:
             CardCliError: The command failed, or its output is invalid.
         """
-        return {card.serial: card for card in await self.cli.list_cards()}
+        return {card.serial: card for card in await self._cli.list_cards()}
 
     async def forget_other_cards(self, serials: Collection[str]) -> None:
         """Delete the record of each card that `akv serve` created and that is not in `serials`.
@@ -159,8 +197,8 @@ class Card(Child):
 
     async def stats(self) -> dict[str, Any] | None:
         """Return the card's counters (docs/reference/softcard.md), or None if the card does not answer."""
-        with suppress(CommandError, ValueError):
-            stats = dict(json.loads(await self._host.run("ctl", f"--id=xdp{self.spec.number}", "stats")))
+        with suppress(OSError, ValueError):
+            stats = await self._host.ask(self.serial, "stats")
             self._record_answer()
             return stats
         return None
@@ -197,6 +235,7 @@ class Card(Child):
             except DrivesChangedError as change:
                 log.warning("Restarting a card", name=self.name, reason=str(change))
             finally:
+                self._host.card_exits += 1
                 with suppress(OpenerLostError):  # The next OPEN request raises this error again.
                     await self._drives(Request.CLOSE)
 
@@ -217,13 +256,12 @@ class Card(Child):
         while True:
             await asyncio.sleep(POLL_SECONDS)
             await self._drives(Request.CHECK)
-            with suppress(CardCliError):  # The next poll tries again.
-                listed = (await self._host.list_cards()).get(self.serial)
-                if listed is not None and listed.drive_error is not None:
-                    # Do not search for the absent drives of a running card, because adding a drive back would
-                    # empty the card.
-                    is_running = listed.state == "running"
-                    await self._drives(Request.FIND_RENAMED if is_running else Request.FIND_ALL)
+            listed = (await self._host.listing()).reading.card(self.serial)
+            if listed is not None and listed.drive_error is not None:
+                # Do not search for the absent drives of a running card, because adding a drive back would
+                # empty the card.
+                is_running = listed.state == "running"
+                await self._drives(Request.FIND_RENAMED if is_running else Request.FIND_ALL)
 
 
 def min_memory(spec: CardSpec) -> int:

@@ -17,7 +17,7 @@ from controlplane.base.addresses import HostPort
 from controlplane.base.backoff import Deadline
 from controlplane.base.config.errors import ConfigError
 from controlplane.base.reserved_port import ReservedPort
-from controlplane.exporters.card import CardReader
+from controlplane.gateway.control import CardSource, ControlLoop, FixedCards, SourceFactory
 from controlplane.gateway.server_paths import ServerPaths
 from controlplane.health.identify import CardIdentifier
 from controlplane.health.usage import read_usage
@@ -37,6 +37,7 @@ from controlplane.server.modes import ClusterMember, Mode
 from controlplane.server.peers.discovery import Discovery
 from controlplane.server.peers.joining import StartingClears
 from controlplane.server.peers.reads import PeerReads
+from controlplane.server.peers.source import PeerCards
 from controlplane.server.settings import SettingsSource
 from controlplane.server.validation import Baseline, host_defaults, require_runnable
 
@@ -58,6 +59,7 @@ class ServerOptions:
 
     Attributes:
         group: The gid that may use the sockets.
+        cluster_cards: Creates the gateway's source of cards if the settings name a cluster.
         card_addresses: The cards' listen addresses. The default depends on the mode.
         allow_plain_tcp: The cards also accept other hosts that do not use TLS.
         drive_wait: Seconds that a card waits for a missing or failed drive before it drops the drive.
@@ -74,6 +76,7 @@ class ServerOptions:
     paths: ServerPaths
     group: int
     mode: Mode
+    cluster_cards: SourceFactory
     card_addresses: Sequence[CardAddress] = ()
     allow_plain_tcp: bool = False
     drive_wait: int = DEFAULT_DRIVE_WAIT
@@ -120,13 +123,11 @@ class Server:
         in_cluster = isinstance(self.mode, ClusterMember)
         self.clears = StartingClears(self.paths.work, self.mode.peers, in_cluster=in_cluster)
         self._reservations = ExitStack()
-        self._control_port = self._reserve_port()
         self._dataplane_port = self._reserve_port()
-        self._host = CardHost(self.paths.card_records)
+        self.card_host = CardHost(self.paths.card_records)
         self.cards = [self._card(spec, drives) for spec, drives in cards.items()]
         self.discovery = Discovery(self.mode.peers, self.cards, self.paths.work) if self.mode.peers else None
         self.peer_reads = PeerReads({card.serial for card in self.cards})
-        self.card_list = CardReader(self._host.cli, max_age=0)
         self.wear = WearMonitor(self.paths.work)
         self.endpoint = Endpoint()
         self.gateway: Gateway | None = None
@@ -141,7 +142,7 @@ class Server:
         """Put the user's gateway settings into effect, at startup or in a reload.
 
         Returns:
-            True if the caller must stop the running gateway processes, and start `self.gateway`, if any.
+            True if the caller must stop the running gateway, and start `self.gateway`, if any.
 
         Raises:
             ConfigError, ServerError, OSError: The settings cannot be used. Nothing has changed.
@@ -233,10 +234,10 @@ class Server:
             memory = self._min_memory[spec] + index_memory + self.budget.card_spare_memory
             options.append(f"--memory-limit={memory}")
         if addresses := self.listen_addresses(_FIRST_CARD_PORT + spec.number):
-            return Card(spec, drives, addresses, options, self._host)
+            return Card(spec, drives, addresses, options, self.card_host)
         port = self._reserve_port()
         loopback = CardPath("tcp", port.address.host, str(port.address.port))
-        return Card(spec, drives, [loopback], options, self._host, port=port)
+        return Card(spec, drives, [loopback], options, self.card_host, port=port)
 
     def _reserve_port(self) -> ReservedPort:
         return self._reservations.enter_context(closing(ReservedPort()))
@@ -270,11 +271,16 @@ class Server:
         self.gateway = Gateway(
             self.paths.gateway_config,
             self._gateway_settings(chosen),
-            control_port=self._control_port,
+            self._card_source,
             dataplane_port=self._dataplane_port,
             on_report=self._count_peer_reads,
         )
         return True
+
+    def _card_source(self, loop: ControlLoop) -> CardSource:
+        if loop.config.cluster_hostname:
+            return self.options.cluster_cards(loop)
+        return PeerCards(self.discovery, loop) if self.discovery else FixedCards(loop)
 
     def _count_peer_reads(self, status: dataplane_pb2.GetStatusResponse) -> None:
         if self.discovery:
@@ -300,6 +306,6 @@ class Server:
         return {
             **self._baseline().defaults,
             **chosen,
-            # The user's address belongs to the server's endpoint, which reads the metrics from here.
-            "metrics": str(self._control_port.address),
+            # The address belongs to the server's endpoint, which moves without a restart of the gateway.
+            "metrics": None,
         }

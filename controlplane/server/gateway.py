@@ -1,17 +1,14 @@
-"""Runs the gateway's two processes, and collects their reports as the leader does in a cluster."""
+"""Runs the gateway's dataplane and control loop, and collects its reports as a cluster's leader does."""
 
 from __future__ import annotations
 
 import asyncio
 import os
-import signal
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import asdict
 from http import HTTPStatus
 from pathlib import Path
-from typing import Any
 
 import aiohttp
 import yaml
@@ -23,13 +20,15 @@ from controlplane.base.programs import python_module
 from controlplane.base.request_errors import RequestError
 from controlplane.base.reserved_port import ReservedPort
 from controlplane.base.tasks import until_first
-from controlplane.gateway.config.reload import RELOADABLE
-from controlplane.gateway.config.schema import GatewayConfig
-from controlplane.gateway.control import plan_for_devices
+from controlplane.gateway.config.checks import CONTROL_CHECKS, check_machine
+from controlplane.gateway.config.reload import RELOADABLE, ConfigSource
+from controlplane.gateway.config.schema import ConfigError, GatewayConfig
+from controlplane.gateway.control import ControlLoop, SourceFactory
 from controlplane.gateway.dataplane import DataplaneClient, DataplaneError
 from controlplane.gateway.reporter import GatewayReporter
+from controlplane.gateway.state import StateDir, StateError
 from controlplane.health.report_table import ReportTable
-from controlplane.model.nvme import CardPath
+from controlplane.model.plan import GatewayPlan, fixed_plan
 from controlplane.server.child import Child
 
 log = get_logger("server")
@@ -41,45 +40,31 @@ _STARTUP_SECONDS = 120.0
 _NO_CERTIFICATE = ""
 
 
-def storage_devices(serial: str, nqn: str, paths: Iterable[CardPath]) -> list[dict[str, object]]:
-    """Return one card's entries for the gateway setting `storage_devices`."""
-    return [{"serial": serial, "nqn": nqn, **asdict(path)} for path in paths]
-
-
-class GatewayProcess(Child):
-    """Runs a Python module, and restarts it when its liveness probe keeps failing.
+class DataplaneProcess(Child):
+    """Runs the dataplane, and restarts it when its liveness probe keeps failing.
 
     Attributes:
         probes: The `HOST:PORT` at which the process serves `/livez`. With None, a running process counts as
             live.
     """
 
-    def __init__(self, name: str, module: str, config_file: Path, port: ReservedPort | None = None) -> None:
-        super().__init__(name, port)
-        self._command = python_module(module, "--config", config_file)
+    def __init__(self, config_file: Path, port: ReservedPort | None = None) -> None:
+        super().__init__("akv-dataplane", port)
+        self._command = python_module("dataplane", "--config", config_file)
         self.probes: str | None = None
 
     async def is_live(self) -> bool:
-        is_live = self.running and (self.probes is None or await self.get("/livez") is not None)
+        is_live = self.running and (self.probes is None or await self._passes_probe())
         if is_live:
             self._record_answer()
         return is_live
 
-    async def request_reload(self) -> None:
-        """Make the process read its settings now, instead of at its next check of the file."""
-        # SIGHUP would end a process that has not installed its signal handlers yet.
-        if await self.is_live() and self._process is not None:
-            with suppress(ProcessLookupError):
-                self._process.send_signal(signal.SIGHUP)
-
-    async def get(self, path: str) -> str | None:
-        """Return the body of the process's response to an HTTP GET, or None unless the request succeeds."""
+    async def _passes_probe(self) -> bool:
         timeout = aiohttp.ClientTimeout(_PROBE_SECONDS)
         with suppress(aiohttp.ClientError, TimeoutError):
-            async with aiohttp.request("GET", f"http://{self.probes}{path}", timeout=timeout) as response:
-                if response.status == HTTPStatus.OK:
-                    return await response.text(errors="replace")
-        return None
+            async with aiohttp.request("GET", f"http://{self.probes}/livez", timeout=timeout) as response:
+                return response.status == HTTPStatus.OK
+        return False
 
     async def _run_once(self) -> str:
         return await until_first(self._serve(), self._wait_hung(_STARTUP_SECONDS))
@@ -88,11 +73,58 @@ class GatewayProcess(Child):
         return (await self._execute(self._command)).reason
 
 
-class Gateway:
-    """The server's dataplane and control process, and their configuration.
+class ControlTask(Child):
+    """Runs the gateway's control loop in the server's process, and restarts the loop if it fails or stalls.
 
-    The constructor writes `settings` to `config_file`. The ports are reserved for the processes' probes.
-    `on_report` receives each status of the dataplane that enters `reports`, in order.
+    Attributes:
+        loop: None while the loop is not running.
+    """
+
+    def __init__(self, config_file: Path, new_source: SourceFactory) -> None:
+        super().__init__("control-loop")
+        self._config_file = config_file
+        self._new_source = new_source
+        self.loop: ControlLoop | None = None
+
+    @property
+    def running(self) -> bool:
+        return self.loop is not None
+
+    async def is_live(self) -> bool:
+        is_live = self.loop is not None and self.loop.watchdog.problem() is None
+        if is_live:
+            self._record_answer()
+        return is_live
+
+    async def _run_once(self) -> str:
+        try:
+            await until_first(self._run_loop(), self._wait_hung(_STARTUP_SECONDS))
+        except (ConfigError, StateError) as error:
+            return str(error)
+        except Exception as error:  # A fault of the control path must not stop the cards or the dataplane.
+            log.exception("Unexpected error", name=self.name)
+            return repr(error)
+        return "stopped responding"
+
+    async def _run_loop(self) -> None:
+        settings = ConfigSource(None, self._config_file)
+        if problems := check_machine(settings.config, CONTROL_CHECKS):
+            raise ConfigError(self._config_file.name, GatewayConfig.name_variables(problems, os.environ))
+        with StateDir(Path(settings.config.state_dir)) as state:
+            dataplane = DataplaneClient(settings.config.dataplane_socket)
+            try:
+                self.loop = ControlLoop(settings, state, dataplane, self._new_source)
+                await self.loop.run()
+            finally:
+                self.loop = None
+                await dataplane.close()
+
+
+class Gateway:
+    """The server's dataplane and control loop, and their configuration.
+
+    The constructor writes `settings` to `config_file`. `dataplane_port` is reserved for the dataplane's
+    probes. `on_report` receives each status of the dataplane that enters `reports`, in order.
 
     Attributes:
         config: The effective configuration, in which `AKV_CONFIG_*` variables override `settings`.
@@ -107,19 +139,17 @@ class Gateway:
         self,
         config_file: Path,
         settings: Mapping[str, object],
+        new_source: SourceFactory,
         *,
-        control_port: ReservedPort | None = None,
         dataplane_port: ReservedPort | None = None,
         on_report: Callable[[dataplane_pb2.GetStatusResponse], None] = lambda _: None,
     ) -> None:
         self._on_report = on_report
         self._config_file = config_file
-        self.dataplane = GatewayProcess("akv-dataplane", "dataplane", config_file, dataplane_port)
-        self.control = GatewayProcess(
-            "akv-control", "controlplane.apps.akv_control", config_file, control_port
-        )
-        self.processes = [self.dataplane, self.control]
-        self._configure(settings, [])
+        self.dataplane = DataplaneProcess(config_file, dataplane_port)
+        self.control = ControlTask(config_file, new_source)
+        self.parts = [self.dataplane, self.control]
+        self._configure(settings)
         self.reports = ReportTable(time.monotonic())
         self.client = DataplaneClient(self.config.dataplane_socket)
         self._reporter = GatewayReporter()
@@ -129,40 +159,29 @@ class Gateway:
         self._reporter.update(dataplane_pb2.GetStatusResponse(), None)
         self._reporter.next_report()
 
+    @property
+    def plan(self) -> GatewayPlan:
+        """The control loop's latest plan, or a plan without cards if the loop has none."""
+        plan = self.control.loop.plan if self.control.loop else None
+        return plan or fixed_plan([], self.config.num_dbs)
+
     def reconfigure(self, settings: Mapping[str, object]) -> bool:
-        """Rewrite the configuration file, which both processes watch. Return True if they must restart.
+        """Rewrite the configuration file, which both parts watch. Return True if they must restart.
 
         Raises:
             ConfigError: The settings are invalid. Nothing has changed.
         """
         previous = self.config
-        self._configure(settings, self._peer_devices)
+        self._configure(settings)
         changed = {key for key, value in self.config if value != getattr(previous, key)}
         return not changed <= RELOADABLE
 
-    async def set_peer_devices(self, devices: Sequence[Mapping[str, object]]) -> None:
-        """Use the peers' cards `devices` in addition to the `storage_devices` of the settings.
-
-        Raises:
-            OSError: The configuration file cannot be written. Nothing has changed.
-        """
-        if devices != self._peer_devices:
-            self._configure(self._settings, devices)
-            await self.control.request_reload()
-
-    def _configure(self, settings: Mapping[str, Any], peer_devices: Sequence[Mapping[str, object]]) -> None:
-        combined = dict(settings)
-        if peer_devices:
-            combined["storage_devices"] = [*settings["storage_devices"], *peer_devices]
-        config = GatewayConfig.load(self._config_file.name, combined, os.environ)
+    def _configure(self, settings: Mapping[str, object]) -> None:
+        config = GatewayConfig.load(self._config_file.name, settings, os.environ)
         header = "# Rewritten by every `akv serve`. To change a key, put it in a file for --config.\n"
-        write_atomically(self._config_file, header + yaml.safe_dump(combined), 0o644, durable=False)
-        self._settings = settings
-        self._peer_devices = peer_devices
+        write_atomically(self._config_file, header + yaml.safe_dump(settings), 0o644, durable=False)
         self.config = config
-        self.plan = plan_for_devices(config.storage_devices or (), config.num_dbs)
         self.dataplane.probes = config.dataplane_probes
-        self.control.probes = config.metrics
 
     async def close(self) -> None:
         await self.client.close()

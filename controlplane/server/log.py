@@ -23,6 +23,7 @@ _MAX_LINE_BYTES = 64 << 10
 _RELAY_SECONDS = 2.0
 # Ends the relay of stderr. EOF cannot do that, because the opener holds the pipe until the server has exited.
 _END_MARK = b"\0\n"
+_CONTROL_LOOP_COMPONENTS = ("config", "gateway", "plan-push", "status")
 # The beginnings of the events that describe how the processes start, connect to each other and stop.
 _ROUTINE_EVENTS = (
     "Dataplane not ready yet",
@@ -46,10 +47,10 @@ def configure_log(
 ) -> None:
     """Apply the gateway's `log_level` and `log_format` to the whole log. The default format is logfmt.
 
-    An automatic server logs into its engines' output, so it relays only its processes' warnings and errors.
+    An automatic server logs into its engines' output, so it shows only its parts' warnings and errors.
     """
     level: LogLevel = _setting(settings, "log_level", get_args(LogLevel)) or "info"
-    drop = _drop_relayed_info if is_automatic else _drop_routine
+    drop = _drop_parts_info if is_automatic else _drop_routine
     configure_logging(
         PROGRAM,
         fmt=_setting(settings, "log_format", get_args(LogFormat)) or "keyvalue",
@@ -75,17 +76,21 @@ def _setting(settings: Mapping[str, object], key: str, allowed: tuple[str, ...])
     return value if value in allowed else None
 
 
-def _drop_relayed_info(logger: Any, level: str, event: Mapping[str, Any]) -> Mapping[str, Any]:
-    if "program" in event and level == "info":
+def _drop_parts_info(logger: Any, level: str, event: Mapping[str, Any]) -> Mapping[str, Any]:
+    if _is_from_a_part(event) and level == "info":
         raise structlog.DropEvent
     return _drop_routine(logger, level, event)
 
 
 def _drop_routine(_logger: Any, level: str, event: Mapping[str, Any]) -> Mapping[str, Any]:
-    is_relayed = "program" in event
-    if is_relayed and _is_routine(level, event):
+    if _is_from_a_part(event) and _is_routine(level, event):
         raise structlog.DropEvent
     return event
+
+
+def _is_from_a_part(event: Mapping[str, Any]) -> bool:
+    """Return True for an event of a child process or of the gateway's control loop."""
+    return "program" in event or event.get("component") in _CONTROL_LOOP_COMPONENTS
 
 
 def _is_routine(level: str, event: Mapping[str, Any]) -> bool:
@@ -96,8 +101,6 @@ def _is_routine(level: str, event: Mapping[str, Any]) -> bool:
         return event.get("state") in ("connecting", "stopped") or event.get("fault") == "unreachable"
     if name in ("Dataplane unreachable", "Dataplane connection lost"):
         return True
-    if name == "Configuration reloaded":  # The server itself reports the peers that come and go.
-        return bool(event.get("settings") == ["storage_devices"])
     return level == "info" and name.startswith(_ROUTINE_EVENTS)
 
 

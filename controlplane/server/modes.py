@@ -6,6 +6,7 @@ import socket
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import asdict
 from pathlib import Path
 
 from controlplane.base.files import write_atomically
@@ -14,7 +15,6 @@ from controlplane.model.nvme import DEFAULT_CARD_LIMIT, MAX_CARD_LIMIT, new_card
 from controlplane.server.budget import Budget
 from controlplane.server.card import Card
 from controlplane.server.errors import ServerError
-from controlplane.server.gateway import storage_devices
 from controlplane.server.peers.discovery import PeerSettings
 from controlplane.server.settings import ClusterHost, names_cards
 
@@ -91,7 +91,9 @@ class Standalone(Mode):
 
     def gateway_defaults(self, cards: Sequence[Card], budget: Budget) -> dict[str, object]:
         devices = [
-            device for card in cards for device in storage_devices(card.serial, card.spec.nqn, card.addresses)
+            {"serial": card.serial, "nqn": card.spec.nqn, **asdict(path)}
+            for card in cards
+            for path in card.addresses
         ]
         return {
             "storage_devices": devices,

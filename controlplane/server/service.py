@@ -118,10 +118,10 @@ def _start(stack: AsyncExitStack, work: Iterable[Coroutine[Any, Any, None]]) -> 
 
 
 async def _run_gateway(server: Server, reload: asyncio.Event) -> None:
-    """Run the gateway's processes until cancelled. A reload may restart the gateway, but never the cards."""
+    """Run the gateway until cancelled. A reload may restart the gateway, but never the cards."""
     while True:
-        processes = server.gateway.processes if server.gateway else []
-        running = [process.keep_running() for process in processes]
+        parts = server.gateway.parts if server.gateway else []
+        running = [part.keep_running() for part in parts]
         await until_first(_reload_until_restart(server, reload), *running)
 
 
@@ -148,7 +148,7 @@ async def _wait_blocked_restart(server: Server) -> None:
     """Return if a process is down, and the disk has no space left for the files that its restart writes."""
     while True:
         await asyncio.sleep(_POLL_SECONDS)
-        children = [*server.cards, *(server.gateway.processes if server.gateway else [])]
+        children = [*server.cards, *(server.gateway.parts if server.gateway else [])]
         if server.mode.serves_api and any(child.last_failure and not child.running for child in children):
             blocked = await asyncio.to_thread(blocked_parts, server.paths)
             if blocked.keys() - {Movable.SECRET}:
@@ -167,7 +167,8 @@ async def _wait_started(server: Server) -> Snapshot:
     next_progress = Deadline(_PROGRESS_SECONDS)
     while True:
         # Ask before the metrics are published, so that the first scrape after startup includes the cards.
-        has_plan = server.gateway is not None and await server.gateway.control.get("/startupz") is not None
+        loop = server.gateway.control.loop if server.gateway else None
+        has_plan = loop is not None and loop.status.has_shown_plan
         snapshot = await publish_state(server)
         problems = _problems(server, snapshot, has_plan=has_plan)
         states = zip(server.cards, snapshot.cards, strict=True)
@@ -202,9 +203,9 @@ def _problems(server: Server, snapshot: Snapshot, *, has_plan: bool) -> dict[Chi
     cards = zip(server.cards, snapshot.cards, strict=True)
     problems: dict[Child, str] = {card: state.problem for card, state in cards if state.problem}
     if server.gateway is not None and snapshot.gateway is not None:
-        for process in server.gateway.processes:
-            if reason := snapshot.gateway.problems.get(process.name):
-                problems[process] = reason
+        for part in server.gateway.parts:
+            if reason := snapshot.gateway.problems.get(part.name):
+                problems[part] = reason
         if server.mode.is_self_contained and not has_plan and not problems:
             problems[server.gateway.control] = "it is starting"
         if server.discovery and not server.discovery.has_asked and not problems:

@@ -125,7 +125,7 @@ def test_gateway_cannot_change_its_settings_or_keys(host: SystemdHost) -> None:
     others += ["/etc/akv", "/etc/akv/serve.env", "/var/lib/akv/drives.json"]
     host.shell(f"stat {' '.join(others)}")
     gateway = [p for p in unit_processes(host.shell, *own, *others) if "serve-gateway.yaml" in p.command]
-    assert [set(process.writable) for process in gateway] == [own, own]
+    assert [set(process.writable) for process in gateway] == [own]
     assert host.shell("ls -A /run/akv/engines") == "gateway.sock"
     for path in ("/run/akv/engines", f"{CERTIFICATES}/key.pem"):
         assert not host.succeeds(f"runuser -u akv-serve -- mv {path} {path}.old")

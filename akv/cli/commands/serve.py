@@ -26,8 +26,6 @@ from akv.cli.commands.options import (
     size_option,
 )
 from akv.cli.commands.serve_output import announce, print_cards, print_unused_files, require_a_card
-from akv.cli.local.cluster import check_directory_name
-from akv.cli.local.process import LocalClusterError
 from controlplane.base.addresses import AddressError, canonical_address, canonical_host
 from controlplane.base.config.errors import ConfigError
 from controlplane.base.files import try_lock
@@ -35,7 +33,14 @@ from controlplane.base.logging import get_logger, log_start
 from controlplane.base.programs import ProgramNotFoundError
 from controlplane.base.trusted_paths import require_trusted
 from controlplane.base.user_namespace import is_mapped
-from controlplane.gateway.server_paths import DIRECTORY_VARIABLE, SYSTEM_PATHS, ServerPaths, default_paths
+from controlplane.gateway.control import CardSource, ControlLoop
+from controlplane.gateway.server_paths import (
+    DIRECTORY_VARIABLE,
+    MAX_DIRECTORY_BYTES,
+    SYSTEM_PATHS,
+    ServerPaths,
+    default_paths,
+)
 from controlplane.model.nvme import (
     DEFAULT_DRIVES_PER_CARD,
     DEFAULT_DWPD,
@@ -319,6 +324,7 @@ def serve(  # noqa: PLR0913
         paths,
         group=_group(group, user),
         mode=choose_mode(paths, chosen, _cluster_host(cluster_dir), peers, no_drives=no_drives),
+        cluster_cards=_cluster_cards,
         card_addresses=list(dict.fromkeys(card_addresses or [])),
         allow_plain_tcp=allow_plain_tcp or bool(chosen.get("allow_plain_tcp")),
         drive_wait=drive_wait,
@@ -494,6 +500,12 @@ def _check_drives_fit_settings(
         log.warning("The drives of the last run are unused, because the gateway uses only other cards")
 
 
+def _cluster_cards(loop: ControlLoop) -> CardSource:
+    from controlplane.cluster.gateway.source import EtcdCards  # noqa: PLC0415 - one server needs no cluster
+
+    return EtcdCards(loop)
+
+
 def _cluster_host(directory: Path | None) -> ClusterHost | None:
     if directory is None:
         return None
@@ -503,10 +515,11 @@ def _cluster_host(directory: Path | None) -> ClusterHost | None:
 
 
 def _check_socket_directory(directory: Path) -> None:
-    try:
-        check_directory_name(directory)
-    except LocalClusterError as error:
-        raise ServerError(f"{error}, with --dir or AKV_DIR") from None
+    if len(os.fsencode(directory)) > MAX_DIRECTORY_BYTES:
+        raise ServerError(
+            f"{directory} is too long for Unix sockets; use a path of at most {MAX_DIRECTORY_BYTES} bytes, "
+            "with --dir or AKV_DIR"
+        )
 
 
 def _require_hidden_from_engines(drives: Sequence[Path], paths: ServerPaths) -> None:

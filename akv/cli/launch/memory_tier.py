@@ -5,8 +5,8 @@ from __future__ import annotations
 import grpc
 
 from akv.v1 import cache_pb2, cache_pb2_grpc
-from controlplane.base.addresses import unix_target
 from controlplane.base.units import format_bytes
+from controlplane.base.unix_sockets import unix_target
 from controlplane.gateway.config.schema import ConfigError, GatewayConfig
 from controlplane.gateway.server_paths import ServerPaths
 

@@ -22,12 +22,11 @@ from akv.v1 import plan_pb2
 from controlplane.base.files import write_atomically
 from controlplane.base.programs import free_port
 from controlplane.base.trusted_paths import make_trusted_directory
+from controlplane.gateway.server_paths import MAX_DIRECTORY_BYTES
 from controlplane.model.nvme import DEFAULT_CARD_LIMIT, MAX_CARD_LIMIT
 from controlplane.model.plan import FIXED_LIST
 from controlplane.model.slots import LAYOUT_VERSION, fingerprint, match_slots
 
-# A Unix socket path is limited to 107 bytes, and the longest socket path adds 27 bytes to the directory.
-_MAX_DIRECTORY_BYTES = 80
 _FIRST_GATEWAY_ADDRESS = 100
 _DEFAULT_NUM_DBS = 128
 _HTTP_PORTS = {"metrics": 9557, "dataplane_probes": 9558}
@@ -114,7 +113,7 @@ class LocalCluster:
             )
             self.directory = Path(directory).absolute()
             self.log_dir = self.directory / "log"
-            check_directory_name(self.directory)
+            _check_directory_name(self.directory)
             _create_directory(self.directory)
             self._network = _Network.load_or_create(self.directory / "network.json")
             cleanup.callback(self._stop)
@@ -301,11 +300,11 @@ class LocalCluster:
         return path
 
 
-def check_directory_name(directory: Path) -> None:
+def _check_directory_name(directory: Path) -> None:
     """Raise LocalClusterError if a path is too long for Unix sockets, or etcd cannot handle it."""
-    if len(os.fsencode(directory)) > _MAX_DIRECTORY_BYTES:
+    if len(os.fsencode(directory)) > MAX_DIRECTORY_BYTES:
         raise LocalClusterError(
-            f"{directory} is too long for Unix sockets; use a path of at most {_MAX_DIRECTORY_BYTES} bytes"
+            f"{directory} is too long for Unix sockets; use a path of at most {MAX_DIRECTORY_BYTES} bytes"
         )
     # etcd parses its log path as comma-separated URIs.
     if any(character in str(directory) for character in "#?%,"):

@@ -13,8 +13,8 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from akv.cli.local.process import DEFAULT_TIMEOUT, Process, wait_until
 from akv.v1 import dataplane_pb2, dataplane_pb2_grpc, plan_pb2
-from controlplane.base.addresses import unix_target
 from controlplane.base.programs import free_port, python_module
+from controlplane.base.unix_sockets import unix_target
 from controlplane.gateway.server_paths import ServerPaths
 
 CHANNEL_OPTIONS = [

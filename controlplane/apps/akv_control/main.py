@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import AsyncExitStack
 from pathlib import Path
 
 import uvloop
 
-from controlplane.base.logging import get_logger
-from controlplane.base.probes import ProbeAddressError
+from controlplane.base.logging import get_logger, log_start
+from controlplane.base.probes import ProbeAddressError, serve_probes
+from controlplane.base.tasks import until_first
+from controlplane.cluster.gateway.source import EtcdCards
 from controlplane.gateway.config.checks import CONTROL_CHECKS
 from controlplane.gateway.config.program import exit_with, handle_signals, start_program
 from controlplane.gateway.config.reload import ConfigSource
-from controlplane.gateway.control import ControlProcess
+from controlplane.gateway.control import ControlLoop, FixedCards
+from controlplane.gateway.dataplane import DataplaneClient
 from controlplane.gateway.state import StateDir, StateError
 
 PROGRAM = "akv-control"
@@ -42,6 +46,21 @@ def main(arguments: Sequence[str] | None = None) -> None:
         exit_with(f"{source.path.name}: metrics: {error}")
 
 
-async def _serve(source: ConfigSource, state: StateDir) -> None:
-    await ControlProcess(source, state, stop=handle_signals(source)).run()
+async def _serve(settings: ConfigSource, state: StateDir) -> None:
+    config = settings.config
+    stop = handle_signals(settings)
+    async with AsyncExitStack() as stack:
+        dataplane = DataplaneClient(config.dataplane_socket)
+        stack.push_async_callback(dataplane.close)
+        loop = ControlLoop(settings, state, dataplane, EtcdCards if config.cluster_hostname else FixedCards)
+        probes = serve_probes(
+            config.metrics,
+            loop.watchdog.problem,
+            stop,
+            lambda: loop.status.text,
+            has_started=lambda: loop.status.has_shown_plan,
+        )
+        await stack.enter_async_context(probes)
+        log_start()
+        await until_first(loop.run(), stop.wait())
     get_logger("gateway").info("Stopped")

@@ -14,9 +14,9 @@ from pathlib import Path
 
 import grpc
 
-from controlplane.base.addresses import unix_target
 from controlplane.base.files import ForeignDataError
 from controlplane.base.logging import get_logger
+from controlplane.base.unix_sockets import unix_target
 from controlplane.cluster.periodic import ChangeDetector
 from controlplane.cluster.security.authorization import Authorizer
 from controlplane.cluster.security.enrollment import EnrollServer

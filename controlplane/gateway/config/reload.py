@@ -25,6 +25,10 @@ log = get_logger("config")
 class ConfigSource:
     """The configuration of a running gateway process.
 
+    Args:
+        program: The name in the log, or None if the caller configures the log itself.
+        path: The `gateway.yaml`.
+
     Attributes:
         config: The settings in effect.
         reload_failed: True if the latest reload was rejected.
@@ -33,7 +37,7 @@ class ConfigSource:
         ConfigError: The file is unreadable or invalid.
     """
 
-    def __init__(self, program: str, path: Path) -> None:
+    def __init__(self, program: str | None, path: Path) -> None:
         self.path = path
         self.reload_failed = False
         self._program = program
@@ -46,6 +50,8 @@ class ConfigSource:
         self._versions |= {Path(name): file_version(Path(name)) for name in named if name}
 
     def configure_logging(self) -> None:
+        if self._program is None:
+            return
         level = self.config.log_level
         configure_logging(
             self._program, fmt=self.config.log_format, level=level, limit_repeats=level != "debug"

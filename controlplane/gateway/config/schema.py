@@ -224,7 +224,7 @@ class GatewayConfig(ClusterClientSettings):
     )
     dynamic_devices: bool = Field(
         default=False,
-        description="True if a program, such as `akv serve --peers`, keeps rewriting `storage_devices`. The "
+        description="True if cards may join while the gateway runs, as under `akv serve --peers`. The "
         "list may then be empty, and the dataplane plans its memory for 64 cards.",
     )
     cluster_etcd_timeout_ms: int = Field(
@@ -530,8 +530,7 @@ def _path_problems(config: GatewayConfig) -> list[str]:
             f"namespaces: {name!r} has encrypt: true, which needs a secret; set namespace_secrets"
             for name in sorted(config.encrypted_namespaces())
         ]
-    if "," in config.dataplane_socket:
-        # A comma cannot be escaped: gRPC unescapes an address before splitting it at commas.
+    if "," in Path(config.dataplane_socket).name:  # gRPC would take the name for a list of addresses.
         problems.append(f"dataplane_socket: {config.dataplane_socket!r} has a comma; choose another path")
     if config.metrics is not None and config.metrics == config.dataplane_probes:
         problems.append(f"dataplane_probes: {config.metrics!r} is also used as metrics; choose another port")

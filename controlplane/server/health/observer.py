@@ -7,8 +7,8 @@ import socket
 import time
 from dataclasses import replace
 
-from controlplane.exporters.card import CardCollector, Reading
 from controlplane.health.card_cli import ListedCard
+from controlplane.health.card_metrics import Reading
 from controlplane.health.gateway_alarms import gateway_version_alarms
 from controlplane.model.alarms import DRIVE_FAILED, Alarm, change_alarm
 from controlplane.server.card import Card
@@ -22,10 +22,10 @@ _NO_ANSWER = "the process does not answer"
 
 async def observe(server: Server) -> Snapshot:
     """Return the server's state. The queries run concurrently, so that their timeouts do not add up."""
-    reading = await server.card_list.read()
+    listing = await server.card_host.listing()
     gateway, cards = await asyncio.gather(
         _observe_gateway(server.gateway),
-        asyncio.gather(*(_observe_card(card, reading) for card in server.cards)),
+        asyncio.gather(*(_observe_card(card, listing.reading) for card in server.cards)),
     )
     if gateway is not None and not gateway.problems and server.mode.is_self_contained:
         cards = [replace(card, problem=card.problem or _connection_problem(card, gateway)) for card in cards]
@@ -37,7 +37,6 @@ async def observe(server: Server) -> Snapshot:
         alarms.append(Alarm("warning", "reload-failed", socket.gethostname(), server.reload_error, remedy))
     if change := server.options.unconfirmed:
         alarms.append(change_alarm(socket.gethostname(), change.token, change.loss))
-    listing = CardCollector(reading, server.card_list.failures)
     sharing = None
     if discovery := server.discovery:
         sharing = SharingState(
@@ -62,15 +61,13 @@ async def observe(server: Server) -> Snapshot:
 async def _observe_gateway(gateway: Gateway | None) -> GatewayState | None:
     if gateway is None:
         return None
-    status, metrics, dataplane_is_live, control_is_live = await asyncio.gather(
-        gateway.status(),
-        gateway.control.get("/metrics"),
-        gateway.dataplane.is_live(),
-        gateway.control.is_live(),
+    status, dataplane_is_live, control_is_live = await asyncio.gather(
+        gateway.status(), gateway.dataplane.is_live(), gateway.control.is_live()
     )
+    metrics = gateway.control.loop.status.text if gateway.control.loop else ""
     answers = {
         gateway.dataplane: dataplane_is_live and status is not None,
-        gateway.control: control_is_live and bool(metrics),
+        gateway.control: control_is_live,
     }
     problems = {
         process.name: _stop_reason(process) or _NO_ANSWER
@@ -78,12 +75,12 @@ async def _observe_gateway(gateway: Gateway | None) -> GatewayState | None:
         if not has_answered
     }
     if status is None:
-        return GatewayState(problems, metrics=metrics or "")
-    return GatewayState(problems, status.cards, metrics or "", status.memory_tier)
+        return GatewayState(problems, metrics=metrics)
+    return GatewayState(problems, status.cards, metrics, status.memory_tier)
 
 
 async def _observe_card(card: Card, reading: Reading) -> CardState:
-    listed = next((entry for entry in reading.cards if entry.serial == card.serial), None)
+    listed = reading.card(card.serial)
     stats = await card.stats()
     if reading.error:
         problem: str | None = f"its state is unknown: {reading.error}"

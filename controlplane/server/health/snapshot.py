@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from akv.v1 import cache_pb2, dataplane_pb2
-from controlplane.exporters.card import CardCollector
+from controlplane.health.card_metrics import CardCollector
 from controlplane.model.alarms import Alarm
 from controlplane.server.card import DriveState
 from controlplane.server.peers.table import Peer
@@ -36,7 +36,7 @@ class GatewayState:
     Attributes:
         problems: The reason for each process that is not serving, by the process's name.
         cards: The gateway's connections to its cards. Empty if the dataplane does not answer.
-        metrics: The gateway's metrics as Prometheus text. Empty if the control process does not answer.
+        metrics: The gateway's metrics as Prometheus text. Empty unless the control loop runs.
         memory_tier: None if the dataplane does not answer.
     """
 

@@ -1,4 +1,4 @@
-"""Tells the peers about this server's cards, and keeps the gateway's list of their cards up to date."""
+"""Tells the peers about this server's cards, and learns about theirs."""
 
 from __future__ import annotations
 
@@ -17,7 +17,6 @@ from pydantic import ValidationError
 
 from akv.v1.dataplane_pb2 import GetStatusResponse
 from controlplane.base.backoff import Backoff
-from controlplane.base.disk_errors import error_text
 from controlplane.base.files import write_atomically
 from controlplane.base.logging import get_logger
 from controlplane.base.tasks import cancel_and_wait, take_event, until_first
@@ -40,7 +39,7 @@ from controlplane.server.peers.messages import MAX_ADDRESSES, Answer, Failure, I
 from controlplane.server.peers.names import POLL_SECONDS, PeerNames
 from controlplane.server.peers.protocol import ask, describe_error, inquiry_handler
 from controlplane.server.peers.secret import PeerSecret
-from controlplane.server.peers.table import Peer, peer_devices, update_peers
+from controlplane.server.peers.table import Peer, update_peers
 from dataplane.saved_generations import PeerGroup
 
 log = get_logger("peers")
@@ -74,6 +73,7 @@ class Discovery:
     Attributes:
         names: The peers' names and addresses.
         peers: The other servers, as of the latest round of requests.
+        updated: Set after each round.
         clears: This server's clears, or None until the dataplane has answered.
         has_asked: True once the server has the clears of the peers that answer promptly.
         unlisted: The servers that use this server's cards, but are not its peers.
@@ -87,6 +87,7 @@ class Discovery:
         self.names = PeerNames(settings.names, state_dir / ADDRESSES_FILE)
         self.peers: Sequence[Peer] = ()
         self.clears: ClearTable | None = None
+        self.updated = asyncio.Event()
         self.has_asked = False
         self.unlisted = UnlistedCallers()
         self.listeners = Listeners(inquiry_handler(settings.secret, self._describe))
@@ -143,7 +144,7 @@ class Discovery:
                 await asyncio.sleep(backoff.next())
             else:
                 backoff.reset()
-                await self._update_gateway(gateway)
+                self.updated.set()
                 # Ask a new address at once, because the peer there may have a clear that this server lacks.
                 await take_event(self.names.changed, POLL_SECONDS)
 
@@ -220,12 +221,6 @@ class Discovery:
             return address in own_addresses
 
         return {address: outcome for address, outcome in outcomes.items() if not is_self(address, outcome)}
-
-    async def _update_gateway(self, gateway: Gateway) -> None:
-        try:
-            await gateway.set_peer_devices(peer_devices(self.peers))
-        except OSError as error:  # The next round tries again.
-            log.warning("The gateway's list of cards cannot be updated", error=error_text(error))
 
     def _describe(self, inquiry: Inquiry, caller: str) -> Answer | None:
         if self.clears is None:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence, Set
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 
 from akv.v1.dataplane_pb2 import CardStatus
+from controlplane.gateway.config.schema import StorageDevice
 from controlplane.model.nvme import MAX_CARD_LIMIT
-from controlplane.server.gateway import storage_devices
 from controlplane.server.peers.lookups import LookupHistory
 from controlplane.server.peers.messages import Answer, Failure, PeerCard
 
@@ -81,10 +81,14 @@ def update_peers(
     return [peer for peer in assigned if peer.address in members or peer.cards]
 
 
-def peer_devices(peers: Sequence[Peer]) -> list[dict[str, object]]:
-    """Return the peers' entries for the gateway setting `storage_devices`, in a stable order."""
+def peer_devices(peers: Sequence[Peer]) -> list[StorageDevice]:
+    """Return the paths of the peers' cards, in a stable order."""
     cards = sorted((card for peer in peers for card in peer.cards), key=lambda card: card.serial)
-    return [device for card in cards for device in storage_devices(card.serial, card.nqn, sorted(card.paths))]
+    return [
+        StorageDevice(serial=card.serial, nqn=card.nqn, **asdict(path))
+        for card in cards
+        for path in sorted(card.paths)
+    ]
 
 
 def _record(

@@ -188,7 +188,7 @@ def test_a_broken_answer_changes_nothing_but_the_alarms(short_path: Path) -> Non
             kill_dataplane(first)
             first.wait_peers({broken: "card-unreachable"})
             first.wait_restored(chat)
-        assert "insecure_skip_verify: true" not in (first.directory / "serve-gateway.yaml").read_text()
+        assert '"insecure_skip_verify": true' not in (first.directory / "server/plan.json").read_text()
 
 
 @pytest.mark.parametrize("field", ["clears", "relayed_clears"])

@@ -118,7 +118,7 @@ def test_log_and_metrics_after_an_early_sighup(short_path: Path) -> None:
         (signal.SIGINT, "typer"),
         (signal.SIGTERM, "typer"),
         (signal.SIGINT, "akv-softcard', 'inspect"),
-        (signal.SIGINT, "akv_control"),
+        (signal.SIGINT, "'-m', 'dataplane'"),
     ],
 )
 def test_a_stop_during_the_start_is_clean(short_path: Path, number: int, moment: str) -> None:
@@ -182,7 +182,5 @@ def test_gateway_outlives_a_refused_reload(short_path: Path, loopback_net: Loopb
         assert run_akv(*options, "--validate-config") == 0
         mark = mark_logs()
         server.send_signal(signal.SIGHUP)
-        server.wait_event(
-            "Configuration reloaded", after=mark, where=lambda event: event["program"] == "akv-control"
-        )
+        server.wait_event("Configuration reloaded", after=mark, where=lambda event: event["program"] == "akv")
         assert dataplane.is_running()

@@ -20,6 +20,7 @@ import psutil
 import pytest
 
 from controlplane.base.programs import find_program
+from controlplane.gateway.server_paths import ServerPaths
 from tests.support.addresses import LoopbackNet
 from tests.support.akv_command import START_TIMEOUT, run_akv, start_akv
 from tests.support.blocks import assert_round_trip, count_hits, store_blocks
@@ -71,7 +72,7 @@ class Views:
 def serving(directory: Path, *options: str) -> Iterator[Views]:
     drives = [directory / "first", directory / "second"]
     for drive in drives:
-        drive.mkdir()
+        drive.mkdir(parents=True)
     with start_akv("serve", "--dir", directory, "--capacity=16M", *options, *drives, **JSON_LOG) as server:
         server.wait_line("Ready.", START_TIMEOUT, after=START)
         yield Views(directory, server)
@@ -134,7 +135,6 @@ def test_dropped_drive(short_path: Path) -> None:
     ("argument", "alarm"),
     [
         ("dataplane", "gateway-down"),
-        ("controlplane.apps.akv_control", "gateway-down"),
         ("serve", "card-sick"),
     ],
 )
@@ -154,6 +154,43 @@ def test_hung_process(short_path: Path, argument: str, alarm: str) -> None:
         assert code == 1
         assert alarm in screen
         views.wait_log("Alarm ended", after=mark, alarm=alarm)
+
+
+def test_dataplane_serves_while_the_control_loop_is_stalled(short_path: Path) -> None:
+    with serving(short_path) as views:
+        server = psutil.Process(views.server.pid)
+        assert len(server.children()) == 2  # The card and the dataplane.
+        server.suspend()
+        try:
+            with views.connect() as client:
+                assert_round_trip(client)
+        finally:
+            server.resume()
+
+
+def test_idle_server_starts_no_process(short_path: Path) -> None:
+    def wait_status_rewrite() -> None:
+        before = status_file.stat().st_mtime_ns
+        wait_until(lambda: status_file.stat().st_mtime_ns != before, "the next status", START_TIMEOUT)
+
+    def page_faults_of_ended_children() -> str:
+        return Path(f"/proc/{views.server.pid}/stat").read_text().rpartition(")")[2].split()[8]
+
+    status_file = ServerPaths.inside(short_path).status_file
+    with serving(short_path) as views:
+        wait_status_rewrite()
+        wait_status_rewrite()
+        before = page_faults_of_ended_children()
+        for _ in range(3):
+            wait_status_rewrite()
+        assert page_faults_of_ended_children() == before
+
+
+@pytest.mark.parametrize("name", ["a,b", "a#b?c %41"])
+def test_directory_may_have_any_name(short_path: Path, name: str) -> None:
+    with serving(short_path / name) as views:
+        assert views.akv("status")[0] == 0
+        assert views.akv("namespace", "clear", "default")[0] == 0
 
 
 def test_gateway_without_drives(short_path: Path, tmp_path: Path, loopback_net: LoopbackNet) -> None:

@@ -33,7 +33,7 @@ def card(tmp_path: Path, loopback_net: LoopbackNet) -> Iterator[Card]:
 
 def exported(dataplane: Dataplane, name: str, label: str) -> dict[str, float]:
     """Return a metric's samples that are not zero, by one of their labels."""
-    status = GatewayStatus(None, False, False, None, 0, 0, 0, True, dataplane.status(), {}, False, 0, 0)
+    status = GatewayStatus(None, None, True, dataplane.status(), False, 0, 0)
     samples = (sample for family in status.collect() for sample in family.samples if sample.value)
     return {sample.labels[label]: sample.value for sample in samples if sample.name == PREFIX + name}
 

@@ -8,6 +8,7 @@ import time
 from pathlib import Path
 
 from controlplane.base.tasks import cancel_and_wait
+from controlplane.cluster.gateway.source import EtcdCards
 from controlplane.gateway.server_paths import ServerPaths
 from controlplane.server.account import prepare_directories, prepare_state
 from controlplane.server.components import Server, ServerOptions
@@ -26,12 +27,13 @@ async def test_a_card_that_starts_after_the_gateway_leaves_no_alarm(short_path: 
     prepare_state(paths, None)
     prepare_directories(paths, None)
     [spec] = await asyncio.to_thread(choose_cards, [], MIN_CAPACITY, paths.state)
-    server = Server({spec: LocalDrives(spec, [spec])}, ServerOptions(paths, os.getegid(), Standalone(paths)))
+    options = ServerOptions(paths, os.getegid(), Standalone(paths), EtcdCards)
+    server = Server({spec: LocalDrives(spec, [spec])}, options)
     await server.configure({})
     [card] = server.cards
     gateway = server.gateway
     assert gateway is not None
-    tasks = [asyncio.create_task(process.keep_running()) for process in gateway.processes]
+    tasks = [asyncio.create_task(part.keep_running()) for part in gateway.parts]
     try:
         async with asyncio.timeout(START_TIMEOUT):
             while card.serial not in gateway.reports.summary(time.monotonic()).card_faults:

@@ -13,9 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from akv.v1 import cluster_pb2
-from controlplane.gateway.config.schema import load_gateway_config
-from controlplane.model.nvme import CardPath
-from controlplane.server.gateway import Gateway, storage_devices
+from controlplane.gateway.config.schema import GatewayConfig
 from controlplane.server.health.peers import sharing_alarms
 from controlplane.server.health.snapshot import SharingState
 from controlplane.server.peers.clears import own_clears, relayed_clears, select_clears
@@ -26,7 +24,7 @@ from dataplane._native import NamespaceTable
 from dataplane.generations import GenerationStore
 from tests.support.broken_peer import answer_fields
 
-OWN = storage_devices("OWN", "nqn.own", [CardPath("tcp", "127.0.0.1", "4420")])
+OWN = [{"serial": "OWN", "nqn": "nqn.own", "traddr": "127.0.0.1", "trsvcid": "4420"}]
 PATH = {"transport": "tcp", "traddr": "192.0.2.2", "trsvcid": "4420"}
 CARD = {"serial": "A", "nqn": "nqn.a", "paths": [PATH]}
 NONCE = "0" * 32
@@ -97,16 +95,10 @@ async def _apply(directory: Path, outcomes: dict[str, Answer | Failure]) -> None
     for answer in answers.values():
         assert cluster_pb2.ServerPeer(host=answer.host).host.isprintable()
 
-    file = directory / "gateway.yaml"
-    gateway = Gateway(file, {"storage_devices": OWN, "dynamic_devices": True})
-    before = gateway.config
-    await gateway.set_peer_devices(peer_devices(peers))
-    await gateway.close()
-    after = load_gateway_config(file)
-    assert after == gateway.config
-    assert after.model_copy(update={"storage_devices": before.storage_devices}) == before
-    devices = after.storage_devices or []
-    assert [device for device in devices if device.serial == "OWN"] == before.storage_devices
+    devices = peer_devices(peers)
+    entries = [*OWN, *(device.model_dump() for device in devices)]
+    GatewayConfig.load("gateway.yaml", {"storage_devices": entries, "dynamic_devices": True}, {})
+    assert "OWN" not in {device.serial for device in devices}
     assert not any(device.insecure_skip_verify for device in devices)
 
 

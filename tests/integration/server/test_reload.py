@@ -12,6 +12,7 @@ import pytest
 import yaml
 
 from controlplane.base.addresses import parse_host_port
+from controlplane.cluster.gateway.source import EtcdCards
 from controlplane.gateway.config.schema import ConfigError, GatewayConfig, load_gateway_config
 from controlplane.gateway.server_paths import ServerPaths
 from controlplane.server.account import prepare_directories
@@ -52,7 +53,7 @@ async def configure(file: Path, cards: list[CardSpec], cluster: ClusterHost | No
     source = SettingsSource(file)
     chosen = source.load()
     options = ServerOptions(
-        paths, os.getegid(), choose_mode(paths, chosen, cluster), settings=chosen, source=source
+        paths, os.getegid(), choose_mode(paths, chosen, cluster), EtcdCards, settings=chosen, source=source
     )
     server = Server({card: LocalDrives(card, cards) for card in cards}, options)
     await configure_at_start(server)

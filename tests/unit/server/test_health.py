@@ -9,7 +9,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from structlog.testing import capture_logs
 
 from akv.v1.dataplane_pb2 import CardStatus
-from controlplane.exporters.card import CardCollector, Reading
+from controlplane.health.card_metrics import CardCollector, Reading
 from controlplane.model.alarms import Alarm
 from controlplane.model.nvme import CardPath, DriveWarning
 from controlplane.server.card import DriveState

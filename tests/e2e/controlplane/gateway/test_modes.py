@@ -130,6 +130,7 @@ def test_one_card_starts_clean(short_path: Path) -> None:
         settings = {"storage_devices": device_list([card]), "io_timeout_ms": "2000", "thread_pool_size": "2"}
         # Otherwise the gateway resets the connection later, because the hung List never completes.
         settings["io_timeout_strikes"] = "1000"
+        settings["memory_tier_size"] = "off"  # A read must reach the card to meet its fault.
         with run_gateway("one-card", short_path, **settings) as gateway:
             gateway.dataplane.wait_event("Card not erased yet", after=START)
             assert gateway.client.match_prefix(list(old)) == 0

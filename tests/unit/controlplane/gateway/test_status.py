@@ -3,24 +3,29 @@
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 from typing import Any
 
 from akv.v1 import dataplane_pb2
-from controlplane.gateway.metrics import GatewayStatus, render
+from controlplane.gateway.metrics import ClusterStatus, GatewayStatus, render
 from controlplane.gateway.status import ACTIVE_SECONDS, IDLE_POLLS, IDLE_SECONDS, PollInterval
 from tests.support.gateway_plans import make_plan
 from tests.support.paths import REPO_ROOT
+
+CLUSTER = ClusterStatus(
+    stale=False,
+    last_answer=1_700_000_000.25,
+    slots_moved=2,
+    cards_without_slot=1,
+    problems=3,
+    certificate_expiry={"leaf": 1_800_000_000.0},
+)
 
 
 def make_status(**changes: Any) -> GatewayStatus:
     values: dict[str, Any] = {
         "plan": make_plan("L0P0", 'odd"\\\n'),
-        "cluster_mode": True,
-        "stale": False,
-        "last_answer": 1_700_000_000.25,
-        "slots_moved": 2,
-        "cards_without_slot": 1,
-        "problems": 3,
+        "cluster": CLUSTER,
         "plan_in_sync": True,
         "dataplane": dataplane_pb2.GetStatusResponse(
             cards=[
@@ -33,7 +38,6 @@ def make_status(**changes: Any) -> GatewayStatus:
             gauge_names=["sessions"],
             start_time_seconds=1_650_000_000.0,
         ),
-        "certificate_expiry": {"leaf": 1_800_000_000.0},
         "reload_failed": False,
         "started": 1_600_000_000.0,
         "written": 1_700_000_001.0,
@@ -119,7 +123,7 @@ def test_every_card_fault_is_documented() -> None:
 
 
 def test_unknown_values_are_omitted() -> None:
-    text = render(make_status(plan=None, dataplane=None, last_answer=None))
+    text = render(make_status(plan=None, dataplane=None, cluster=replace(CLUSTER, last_answer=None)))
     assert "storage_group" not in text
     assert "slot_plan_info" not in text
     assert "last_answer" not in text
