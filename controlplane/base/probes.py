@@ -14,7 +14,7 @@ from functools import lru_cache
 from http import HTTPStatus
 
 from controlplane.base.addresses import parse_host_port
-from controlplane.base.http.messages import Handler, Request, Response, route
+from controlplane.base.http.messages import Request, Response, route
 from controlplane.base.http.server import serve_http
 from controlplane.base.logging import LogRateLimiter, get_logger, repeat_field
 
@@ -44,13 +44,6 @@ class Watchdog:
         return f"stalled: {', '.join(stalled)}" if stalled else None
 
 
-def _startup_probe(has_started: Callable[[], bool]) -> Handler:
-    async def respond(_: Request) -> Response:
-        return Response(b"ok\n") if has_started() else Response.error(HTTPStatus.SERVICE_UNAVAILABLE)
-
-    return respond
-
-
 @asynccontextmanager
 async def serve_probes(
     address: str | None,
@@ -58,8 +51,6 @@ async def serve_probes(
     stopping: asyncio.Event,
     metrics: Callable[[], str] | None = None,
     not_ready: Callable[[], str | None] = lambda: None,
-    *,
-    has_started: Callable[[], bool] = lambda: True,
 ) -> AsyncIterator[None]:
     """Serve `/livez` and `/readyz` on the running event loop, so that a blocked loop fails both probes.
 
@@ -70,7 +61,6 @@ async def serve_probes(
         metrics: Returns the body of `/metrics`. The body must be precomputed, because unauthenticated clients
             can request it at any rate.
         not_ready: Returns a further reason to fail `/readyz`, or None.
-        has_started: Returns whether `/startupz` passes.
 
     Raises:
         ProbeAddressError: The address cannot be bound.
@@ -100,7 +90,7 @@ async def serve_probes(
             return Response.error(HTTPStatus.NOT_FOUND)
         return Response(encode(metrics()), content_type=_METRICS_TYPE)
 
-    paths = {"/livez": live, "/readyz": ready, "/startupz": _startup_probe(has_started), "/metrics": scrape}
+    paths = {"/livez": live, "/readyz": ready, "/metrics": scrape}
     handler = route({("GET", path): respond for path, respond in paths.items()})
     server = serve_http(parse_host_port(address), handler, urgent_paths=("/livez", "/readyz"))
     async with AsyncExitStack() as stack:

@@ -19,11 +19,10 @@ from controlplane.base.probes import serve_probes
 from controlplane.base.tasks import until_first
 from controlplane.cluster.api.cache_service import CacheServicer
 from controlplane.cluster.api.gateway_reports import GatewayReports
-from controlplane.cluster.api.handlers import ClusterServicer, OperatorServicer, PkiServicer
+from controlplane.cluster.api.handlers import cluster_service, operator_service, pki_service, recovery_service
 from controlplane.cluster.api.host_drains import HostDrains
 from controlplane.cluster.api.namespaces import NamespaceAdmin
 from controlplane.cluster.api.queries import ClusterQueries
-from controlplane.cluster.api.recovery_service import RecoveryServicer
 from controlplane.cluster.api.server import ClusterServer, Listeners, Registration
 from controlplane.cluster.cards.admin import CardsAdmin
 from controlplane.cluster.cards.discovery import CardDiscovery
@@ -252,12 +251,12 @@ class ClusterService:
         )
         join_issuer = self._issuer if self._pod else None
         return (
-            ClusterServicer(host, queries, self._joiner, self._hosts, join_issuer).register,
-            RecoveryServicer(host, recovery).register,
+            cluster_service(host, queries, self._joiner, self._hosts, join_issuer).register,
+            recovery_service(host, recovery).register,
             *(register for plugin in self._plugins for register in plugin.registrations),
-            OperatorServicer(host, cards, queries, doctor, self._usage).register,
-            cache.register,
-            PkiServicer(host, self._issuer).register,
+            operator_service(host, cards, queries, doctor, self._usage).register,
+            cache.service().register,
+            pki_service(host, self._issuer).register,
         )
 
     def _make_listeners(self, queries: ClusterQueries) -> Listeners:

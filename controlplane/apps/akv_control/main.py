@@ -53,13 +53,7 @@ async def _serve(settings: ConfigSource, state: StateDir) -> None:
         dataplane = DataplaneClient(config.dataplane_socket)
         stack.push_async_callback(dataplane.close)
         loop = ControlLoop(settings, state, dataplane, EtcdCards if config.cluster_hostname else FixedCards)
-        probes = serve_probes(
-            config.metrics,
-            loop.watchdog.problem,
-            stop,
-            lambda: loop.status.text,
-            has_started=lambda: loop.status.has_shown_plan,
-        )
+        probes = serve_probes(config.metrics, loop.watchdog.problem, stop, lambda: loop.status.text)
         await stack.enter_async_context(probes)
         log_start()
         await until_first(loop.run(), stop.wait())

@@ -5,15 +5,12 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
-from typing import Any, TypeVar
-
-import grpc
 
 from akv.v1 import cache_pb2 as pb
-from akv.v1 import cache_pb2_grpc
 from controlplane.base.request_errors import NotFound, RequestError, Unavailable
+from controlplane.base.rpc import Call, Method, Service
 from controlplane.cluster.api.gateway_reports import GatewayReports
-from controlplane.cluster.api.handlers import READ_SECONDS, RpcRunner
+from controlplane.cluster.api.handlers import READ_SECONDS
 from controlplane.cluster.api.host_drains import HostDrains
 from controlplane.cluster.api.namespaces import NamespaceAdmin
 from controlplane.cluster.cards.admin import writable_serials
@@ -25,10 +22,8 @@ from controlplane.etcd.errors import StoreError, StoreUnavailable
 from controlplane.model.cards import ClusterSnapshot, RegistryEntry
 from controlplane.security.tls import caller_name
 
-T = TypeVar("T")
 
-
-class CacheServicer(cache_pb2_grpc.CacheServiceServicer):
+class CacheServicer:
     """Records clears and drains in etcd, and summarizes their progress from the gateways' reports."""
 
     def __init__(
@@ -41,7 +36,7 @@ class CacheServicer(cache_pb2_grpc.CacheServiceServicer):
         namespaces: NamespaceAdmin,
         host_drains: HostDrains,
     ) -> None:
-        self._runner = RpcRunner(host)
+        self._host = host
         self._local = local
         self._connection = connection
         self._events = events
@@ -49,72 +44,46 @@ class CacheServicer(cache_pb2_grpc.CacheServiceServicer):
         self._namespaces = namespaces
         self._host_drains = host_drains
 
-    def register(self, server: grpc.aio.Server) -> str:
-        """Add the service to `server` and return its full name."""
-        cache_pb2_grpc.add_CacheServiceServicer_to_server(self, server)
-        return "akv.v1.CacheService"
+    def service(self) -> Service:
+        etcd_handlers: dict[str, Callable[[Call], Awaitable[object]]] = {
+            "ListNamespaces": lambda _: self._namespaces.list_all(),
+            "ClearNamespace": lambda call: self._namespaces.clear(call.request.name),
+            "PruneNamespaces": lambda _: self._namespaces.prune(),
+            "RecordClears": lambda call: self._namespaces.record_clears(
+                caller_name(call.context), call.request.clears
+            ),
+            "DrainCard": lambda call: self._drain_card(call.request.xdp_serial, not call.request.undo),
+            "GetDrain": lambda call: self._get_drain(call.request.xdp_serial),
+            "DrainHost": lambda call: self._host_drains.drain(call.request),
+            "GetHostDrain": lambda call: self._host_drains.status(call.request.host),
+        }
+        methods = {
+            **{
+                name: Method(READ_SECONDS, partial(_using_etcd, handle))
+                for name, handle in etcd_handlers.items()
+            },
+            "GetTraffic": Method(READ_SECONDS, self._get_traffic),
+            "ReportGateway": Method(READ_SECONDS, self._report_gateway),
+            "ForwardReport": Method(READ_SECONDS, self._forward_report),
+            "SummarizeReports": Method(READ_SECONDS, self._summarize_reports),
+        }
+        return Service(pb.DESCRIPTOR.services_by_name["CacheService"], self._host, methods)
 
-    async def ListNamespaces(self, request: Any, context: Any) -> pb.ListNamespacesResponse:
-        return await self._run(context, self._namespaces.list_all)
+    async def _get_traffic(self, call: Call) -> pb.GetTrafficResponse:
+        require_cluster(self._local.membership)
+        return await self._reports.traffic(forwarded=call.request.forwarded)
 
-    async def ClearNamespace(self, request: Any, context: Any) -> pb.ClearNamespaceResponse:
-        return await self._run(context, partial(self._namespaces.clear, request.name))
+    async def _report_gateway(self, call: Call) -> pb.ReportGatewayResponse:
+        require_cluster(self._local.membership)
+        await self._reports.submit(caller_name(call.context), call.request)
+        return pb.ReportGatewayResponse()
 
-    async def PruneNamespaces(self, request: Any, context: Any) -> pb.PruneNamespacesResponse:
-        return await self._run(context, self._namespaces.prune)
+    async def _forward_report(self, call: Call) -> pb.ForwardReportResponse:
+        self._reports.store(call.request.certificate, call.request.report)
+        return pb.ForwardReportResponse()
 
-    async def RecordClears(self, request: Any, context: Any) -> pb.RecordClearsResponse:
-        certificate = caller_name(context)
-        return await self._run(context, partial(self._namespaces.record_clears, certificate, request.clears))
-
-    async def DrainCard(self, request: Any, context: Any) -> pb.DrainCardResponse:
-        return await self._run(context, partial(self._drain_card, request.xdp_serial, not request.undo))
-
-    async def GetDrain(self, request: Any, context: Any) -> pb.GetDrainResponse:
-        return await self._run(context, partial(self._get_drain, request.xdp_serial))
-
-    async def DrainHost(self, request: Any, context: Any) -> pb.DrainHostResponse:
-        return await self._run(context, partial(self._host_drains.drain, request))
-
-    async def GetHostDrain(self, request: Any, context: Any) -> pb.GetHostDrainResponse:
-        return await self._run(context, partial(self._host_drains.status, request.host))
-
-    async def GetTraffic(self, request: Any, context: Any) -> pb.GetTrafficResponse:
-        async def operation(_: float) -> pb.GetTrafficResponse:
-            require_cluster(self._local.membership)
-            return await self._reports.traffic(forwarded=request.forwarded)
-
-        return await self._runner.run(context, READ_SECONDS, operation)
-
-    async def ReportGateway(self, request: Any, context: Any) -> pb.ReportGatewayResponse:
-        async def operation(_: float) -> pb.ReportGatewayResponse:
-            require_cluster(self._local.membership)
-            await self._reports.submit(caller_name(context), request)
-            return pb.ReportGatewayResponse()
-
-        return await self._runner.run(context, READ_SECONDS, operation)
-
-    async def ForwardReport(self, request: Any, context: Any) -> pb.ForwardReportResponse:
-        async def operation(_: float) -> pb.ForwardReportResponse:
-            self._reports.store(request.certificate, request.report)
-            return pb.ForwardReportResponse()
-
-        return await self._runner.run(context, READ_SECONDS, operation)
-
-    async def SummarizeReports(self, request: Any, context: Any) -> pb.SummarizeReportsResponse:
-        async def operation(_: float) -> pb.SummarizeReportsResponse:
-            return pb.SummarizeReportsResponse(summary=self._reports.local_summary(request.cards_only))
-
-        return await self._runner.run(context, READ_SECONDS, operation)
-
-    async def _run(self, context: Any, handler: Callable[[], Awaitable[T]]) -> T:
-        async def operation(_: float) -> T:
-            try:
-                return await handler()
-            except StoreError as error:
-                raise Unavailable(f"etcd: {error}; check get_members and try again") from error
-
-        return await self._runner.run(context, READ_SECONDS, operation)
+    async def _summarize_reports(self, call: Call) -> pb.SummarizeReportsResponse:
+        return pb.SummarizeReportsResponse(summary=self._reports.local_summary(call.request.cards_only))
 
     async def _snapshot(self) -> ClusterSnapshot:
         return await self._connection.snapshot(require_cluster(self._local.membership))
@@ -145,6 +114,13 @@ class CacheServicer(cache_pb2_grpc.CacheServiceServicer):
             response.gateways_behind = reports.gateways_with_clients - drain.gateways_with_clients
             response.progress.CopyFrom(drain.progress)
         return response
+
+
+async def _using_etcd(handle: Callable[[Call], Awaitable[object]], call: Call) -> object:
+    try:
+        return await handle(call)
+    except StoreError as error:
+        raise Unavailable(f"etcd: {error}; check get_members and try again") from error
 
 
 def _registered(serial: str, snapshot: ClusterSnapshot) -> RegistryEntry:

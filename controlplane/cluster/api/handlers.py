@@ -1,16 +1,13 @@
-"""gRPC handlers for ClusterService, OperatorService and PkiService. The RPCs are documented in `protos/`."""
+"""The methods of the cluster's gRPC services, except CacheService. They are documented in `protos/`."""
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from contextlib import aclosing
 
-import grpc
-
-from akv.v1 import cluster_pb2, cluster_pb2_grpc, pki_pb2, pki_pb2_grpc
+from akv.v1 import cluster_pb2, pki_pb2, recovery_pb2
 from controlplane.base.logging import get_logger
-from controlplane.base.request_errors import HOST_METADATA, PermissionDenied, RequestError
+from controlplane.base.request_errors import PermissionDenied
+from controlplane.base.rpc import Call, Method, Service
 from controlplane.cluster.api.queries import WAIT_LIMIT_SECONDS, ClusterQueries
 from controlplane.cluster.cards.admin import CardsAdmin
 from controlplane.cluster.cards.usage import CardUsageReader
@@ -18,225 +15,122 @@ from controlplane.cluster.doctor.peer_checks import check_peer
 from controlplane.cluster.doctor.runner import HostDoctor
 from controlplane.cluster.membership.admin import HostsAdmin
 from controlplane.cluster.membership.bootstrap import ClusterJoiner
+from controlplane.cluster.recovery.admin import RecoveryAdmin
 from controlplane.cluster.security.issuer import Issuer
 from controlplane.security import pki
 from controlplane.security.tls import NoPeerError, peer_certificate_pem, peer_identity
 
-# Error messages may quote the request, and gRPC limits the size of trailers.
-_MAX_ERROR_LENGTH = 2000
-
 READ_SECONDS = 5.0
 JOIN_SECONDS = 5.0
 CHANGE_SECONDS = 300.0
-
-T = TypeVar("T")
-
-CLUSTER_SERVICE = "akv.v1.ClusterService"
-OPERATOR_SERVICE = "akv.v1.OperatorService"
 CHECK_SECONDS = 60.0
-
 PKI_SECONDS = 10.0
-PKI_SERVICE = "akv.v1.PkiService"
 
 log = get_logger("operator-api")
 
 
-class RpcRunner:
-    """Applies a deadline to RPC handlers and maps their errors to gRPC status codes."""
-
-    def __init__(self, host: str) -> None:
-        self._host = host
-
-    async def run(self, context: Any, seconds: float, operation: Callable[[float], Awaitable[T]]) -> T:
-        """Run one handler. A RequestError or a timeout aborts the RPC, naming this host in the metadata.
-
-        Args:
-            context: The gRPC servicer context.
-            seconds: Server-side deadline. The caller's deadline applies if it is shorter.
-            operation: Called with the effective deadline in seconds.
-        """
-        remaining = context.time_remaining()
-        limit = seconds if remaining is None else min(seconds, remaining)
-        try:
-            async with asyncio.timeout(limit):
-                return await operation(limit)
-        except RequestError as error:
-            code, message = error.code, str(error)
-        except TimeoutError:
-            code, message = grpc.StatusCode.DEADLINE_EXCEEDED, f"timed out after {limit:.1f} s; try again"
-        await context.abort(code, _truncate(message), ((HOST_METADATA, self._host),))
-        raise AssertionError("abort always raises")
-
-
-def _truncate(message: str) -> str:
-    if len(message) <= _MAX_ERROR_LENGTH:
-        return message
-    half = _MAX_ERROR_LENGTH // 2
-    return f"{message[:half]} … {message[-half:]}"
-
-
-class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
-    """Handlers for cluster membership and status.
+def cluster_service(
+    host: str, queries: ClusterQueries, joiner: ClusterJoiner, hosts: HostsAdmin, issuer: Issuer | None = None
+) -> Service:
+    """Return the service for cluster membership and status.
 
     Pass `issuer` if hosts join without enrolling, as the pods of a StatefulSet do. JoinCluster then registers
     the joining host's certificate and grants the host access to etcd.
     """
 
-    def __init__(
-        self,
-        host: str,
-        queries: ClusterQueries,
-        joiner: ClusterJoiner,
-        hosts: HostsAdmin,
-        issuer: Issuer | None = None,
-    ) -> None:
-        self._issuer = issuer
-        self._run = RpcRunner(host).run
-        self._queries = queries
-        self._joiner = joiner
-        self._hosts = hosts
+    async def add_node(call: Call) -> cluster_pb2.AddNodeResponse:
+        return await joiner.add_node(call.request.via_host, call.request.token, call.seconds)
 
-    def register(self, server: grpc.aio.Server) -> str:
-        """Add the service to `server` and return its full name."""
-        cluster_pb2_grpc.add_ClusterServiceServicer_to_server(self, server)
-        return CLUSTER_SERVICE
+    async def join_cluster(call: Call) -> cluster_pb2.JoinClusterResponse:
+        response = await hosts.join_cluster(call.request)
+        if response.accepted and issuer is not None:
+            await issuer.register_host(peer_certificate_pem(call.context))
+        return response
 
-    async def GetMembers(self, request: Any, context: Any) -> cluster_pb2.GetMembersResponse:
-        return await self._run(context, READ_SECONDS, lambda _: self._queries.get_members(request))
+    async def remove_node(call: Call) -> cluster_pb2.RemoveNodeResponse:
+        request = call.request
+        return await hosts.remove_node(request.host, request.forget_cards, call.seconds, request.revoke)
 
-    async def GetCluster(self, request: Any, context: Any) -> cluster_pb2.GetClusterResponse:
-        return await self._run(context, READ_SECONDS, lambda _: self._queries.get_cluster())
-
-    async def CreateCluster(self, request: Any, context: Any) -> cluster_pb2.CreateClusterResponse:
-        return await self._run(
-            context,
-            CHANGE_SECONDS,
-            lambda remaining: self._joiner.create_cluster(request.name, remaining),
-        )
-
-    async def AddNode(self, request: Any, context: Any) -> cluster_pb2.AddNodeResponse:
-        return await self._run(
-            context,
-            CHANGE_SECONDS,
-            lambda remaining: self._joiner.add_node(request.via_host, request.token, remaining),
-        )
-
-    async def JoinCluster(self, request: Any, context: Any) -> cluster_pb2.JoinClusterResponse:
-        async def join(_: float) -> cluster_pb2.JoinClusterResponse:
-            response = await self._hosts.join_cluster(request)
-            if response.accepted and self._issuer is not None:
-                await self._issuer.register_host(peer_certificate_pem(context))
-            return response
-
-        return await self._run(context, JOIN_SECONDS, join)
-
-    async def RemoveNode(self, request: Any, context: Any) -> cluster_pb2.RemoveNodeResponse:
-        return await self._run(
-            context,
-            CHANGE_SECONDS,
-            lambda remaining: self._hosts.remove_node(
-                request.host, request.forget_cards, remaining, request.revoke
-            ),
-        )
+    methods = {
+        "GetMembers": Method(READ_SECONDS, lambda call: queries.get_members(call.request)),
+        "GetCluster": Method(READ_SECONDS, lambda _: queries.get_cluster()),
+        "CreateCluster": Method(
+            CHANGE_SECONDS, lambda call: joiner.create_cluster(call.request.name, call.seconds)
+        ),
+        "AddNode": Method(CHANGE_SECONDS, add_node),
+        "JoinCluster": Method(JOIN_SECONDS, join_cluster),
+        "RemoveNode": Method(CHANGE_SECONDS, remove_node),
+    }
+    return Service(cluster_pb2.DESCRIPTOR.services_by_name["ClusterService"], host, methods)
 
 
-class OperatorServicer(cluster_pb2_grpc.OperatorServiceServicer):
-    """Handlers for cards, the slot plan, events and diagnostics."""
+def operator_service(
+    host: str, cards: CardsAdmin, queries: ClusterQueries, doctor: HostDoctor, usage: CardUsageReader
+) -> Service:
+    """Return the service for cards, the slot plan, events and diagnostics."""
 
-    def __init__(
-        self,
-        host: str,
-        cards: CardsAdmin,
-        queries: ClusterQueries,
-        doctor: HostDoctor,
-        usage: CardUsageReader,
-    ) -> None:
-        self._host = host
-        self._run = RpcRunner(host).run
-        self._cards = cards
-        self._queries = queries
-        self._doctor = doctor
-        self._usage = usage
+    async def forget_card(call: Call) -> cluster_pb2.ForgetCardResponse:
+        log.info("forget_card requested", serial=call.request.xdp_serial, peer=call.context.peer())
+        return await cards.forget_card(call.request.xdp_serial, call.request.even_if_listed)
 
-    def register(self, server: grpc.aio.Server) -> str:
-        """Add the service to `server` and return its full name."""
-        cluster_pb2_grpc.add_OperatorServiceServicer_to_server(self, server)
-        return OPERATOR_SERVICE
-
-    async def ListCards(self, request: Any, context: Any) -> cluster_pb2.ListCardsResponse:
-        return await self._run(context, READ_SECONDS, lambda _: self._cards.list_cards())
-
-    async def ForgetCard(self, request: Any, context: Any) -> cluster_pb2.ForgetCardResponse:
-        log.info("forget_card requested", serial=request.xdp_serial, peer=context.peer())
-        return await self._run(
-            context,
-            READ_SECONDS,
-            lambda _: self._cards.forget_card(request.xdp_serial, request.even_if_listed),
-        )
-
-    async def SetCardLimit(self, request: Any, context: Any) -> cluster_pb2.SetCardLimitResponse:
-        return await self._run(
-            context, READ_SECONDS, lambda _: self._cards.set_card_limit(request.card_limit)
-        )
-
-    async def ShowPlan(self, request: Any, context: Any) -> cluster_pb2.ShowPlanResponse:
-        return await self._run(context, READ_SECONDS, lambda _: self._cards.plan(request.num_dbs))
-
-    async def ListEvents(self, request: Any, context: Any) -> cluster_pb2.ListEventsResponse:
-        return await self._run(
-            context, WAIT_LIMIT_SECONDS + READ_SECONDS, lambda _: self._queries.list_events(request)
-        )
-
-    async def ListAlarms(self, request: Any, context: Any) -> cluster_pb2.ListAlarmsResponse:
-        return await self._run(context, CHECK_SECONDS, lambda _: self._queries.list_alarms())
-
-    async def CheckHost(self, request: Any, context: Any) -> cluster_pb2.CheckHostResponse:
-        return await self._run(
-            context, CHECK_SECONDS, lambda _: self._doctor.check(request.via_host, request.token)
-        )
-
-    async def GetCardUsage(self, request: Any, context: Any) -> cluster_pb2.GetCardUsageResponse:
-        return await self._run(context, READ_SECONDS, lambda _: self._usage.read())
-
-    async def CheckPeer(self, request: Any, context: Any) -> cluster_pb2.CheckPeerResponse:
-        return await self._run(context, READ_SECONDS, lambda _: check_peer(self._host, request))
+    methods = {
+        "ListCards": Method(READ_SECONDS, lambda _: cards.list_cards()),
+        "ForgetCard": Method(READ_SECONDS, forget_card),
+        "SetCardLimit": Method(READ_SECONDS, lambda call: cards.set_card_limit(call.request.card_limit)),
+        "ShowPlan": Method(READ_SECONDS, lambda call: cards.plan(call.request.num_dbs)),
+        "ListEvents": Method(
+            WAIT_LIMIT_SECONDS + READ_SECONDS, lambda call: queries.list_events(call.request)
+        ),
+        "ListAlarms": Method(CHECK_SECONDS, lambda _: queries.list_alarms()),
+        "CheckHost": Method(
+            CHECK_SECONDS, lambda call: doctor.check(call.request.via_host, call.request.token)
+        ),
+        "GetCardUsage": Method(READ_SECONDS, lambda _: usage.read()),
+        "CheckPeer": Method(READ_SECONDS, lambda call: check_peer(host, call.request)),
+    }
+    return Service(cluster_pb2.DESCRIPTOR.services_by_name["OperatorService"], host, methods)
 
 
-class PkiServicer(pki_pb2_grpc.PkiServiceServicer):
-    """Handlers for certificates and join tokens."""
+def pki_service(host: str, issuer: Issuer) -> Service:
+    """Return the service for certificates and join tokens."""
 
-    def __init__(self, host: str, issuer: Issuer) -> None:
-        self._run = RpcRunner(host).run
-        self._issuer = issuer
+    async def issue(call: Call) -> pki_pb2.IssueCertificateResponse:
+        request = call.request
+        return await issuer.issue(request.role, request.name, request.request_pem, request.days)
 
-    def register(self, server: grpc.aio.Server) -> str:
-        """Add the service to `server` and return its full name."""
-        pki_pb2_grpc.add_PkiServiceServicer_to_server(self, server)
-        return PKI_SERVICE
+    async def renew(call: Call) -> pki_pb2.RenewCertificateResponse:
+        try:
+            identity = peer_identity(call.context)
+            current = pki.load_certificate(peer_certificate_pem(call.context))
+        except NoPeerError as error:
+            raise PermissionDenied(str(error)) from error
+        return await issuer.renew(identity, call.request.request_pem, pki.lifetime(current))
 
-    async def IssueCertificate(self, request: Any, context: Any) -> pki_pb2.IssueCertificateResponse:
-        return await self._run(
-            context,
-            PKI_SECONDS,
-            lambda _: self._issuer.issue(request.role, request.name, request.request_pem, request.days),
-        )
+    methods = {
+        "IssueCertificate": Method(PKI_SECONDS, issue),
+        "RenewCertificate": Method(PKI_SECONDS, renew),
+        "RevokeName": Method(PKI_SECONDS, lambda call: issuer.revoke(call.request.name)),
+        "CreateToken": Method(PKI_SECONDS, lambda call: issuer.create_token(call.request.ttl_seconds)),
+        "GetPki": Method(PKI_SECONDS, lambda _: issuer.overview()),
+    }
+    return Service(pki_pb2.DESCRIPTOR.services_by_name["PkiService"], host, methods)
 
-    async def RenewCertificate(self, request: Any, context: Any) -> pki_pb2.RenewCertificateResponse:
-        async def operation(_: float) -> pki_pb2.RenewCertificateResponse:
-            try:
-                identity = peer_identity(context)
-                current = pki.load_certificate(peer_certificate_pem(context))
-            except NoPeerError as error:
-                raise PermissionDenied(str(error)) from error
-            return await self._issuer.renew(identity, request.request_pem, pki.lifetime(current))
 
-        return await self._run(context, PKI_SECONDS, operation)
+def recovery_service(host: str, admin: RecoveryAdmin) -> Service:
+    """Return the service for backup, restore, recovery and fencing."""
 
-    async def RevokeName(self, request: Any, context: Any) -> pki_pb2.RevokeNameResponse:
-        return await self._run(context, PKI_SECONDS, lambda _: self._issuer.revoke(request.name))
+    async def backup(call: Call) -> None:
+        async with aclosing(admin.backup()) as chunks:
+            async for chunk in chunks:
+                await call.context.write(recovery_pb2.BackupClusterResponse(chunk=chunk))
 
-    async def CreateToken(self, request: Any, context: Any) -> pki_pb2.CreateTokenResponse:
-        return await self._run(context, PKI_SECONDS, lambda _: self._issuer.create_token(request.ttl_seconds))
+    async def restore(call: Call) -> recovery_pb2.RestoreClusterResponse:
+        return await admin.restore(request.chunk async for request in call.request)
 
-    async def GetPki(self, request: Any, context: Any) -> pki_pb2.GetPkiResponse:
-        return await self._run(context, PKI_SECONDS, lambda _: self._issuer.overview())
+    methods = {
+        "RecoverCluster": Method(CHANGE_SECONDS, lambda call: admin.recover(call.request.dry_run)),
+        "BackupCluster": Method(CHANGE_SECONDS, backup),
+        "RestoreCluster": Method(CHANGE_SECONDS, restore),
+        "ExchangeEpoch": Method(READ_SECONDS, lambda call: admin.exchange_epoch(call.request)),
+    }
+    return Service(recovery_pb2.DESCRIPTOR.services_by_name["RecoveryService"], host, methods)

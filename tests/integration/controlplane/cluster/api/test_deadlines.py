@@ -38,7 +38,7 @@ async def serving(net: LoopbackNet) -> AsyncIterator[grpc.aio.Channel]:
     endpoint = f"{net.host(1)}:{free_port(net.host(1))}"
     authorizer = Authorizer("host-1", RevokedSet(), secure=False, stream_seconds=LIMIT)
     hanging: Any = HangingOperations()
-    servicer = handlers.ClusterServicer("host-1", hanging, hanging, hanging)
+    servicer = handlers.cluster_service("host-1", hanging, hanging, hanging)
     server = ClusterServer(endpoint, authorizer, [servicer.register])
     await server.start()
     try:

@@ -52,7 +52,9 @@ class Host:
         )
         self.server = grpc.aio.server()
         namespaces = NamespaceAdmin(rest, rest, rest, self.reports)
-        CacheServicer("host", rest, rest, rest, self.reports, namespaces, rest).register(self.server)
+        CacheServicer("host", rest, rest, rest, self.reports, namespaces, rest).service().register(
+            self.server
+        )
         self.api = f"127.0.0.1:{self.server.add_insecure_port('127.0.0.1:0')}"
         self._channel = grpc.aio.insecure_channel(self.api)
         self.stub: cache_pb2_grpc.CacheServiceAsyncStub = cache_pb2_grpc.CacheServiceStub(self._channel)

@@ -15,7 +15,7 @@ import pytest
 from grpc import StatusCode
 
 from akv.v1 import cluster_pb2, pki_pb2
-from controlplane.cluster.api.handlers import ClusterServicer, PkiServicer
+from controlplane.cluster.api.handlers import cluster_service, pki_service
 from controlplane.cluster.api.server import ClusterServer
 from controlplane.cluster.security import authorization, quotas
 from controlplane.cluster.security.authorization import Authorizer
@@ -45,8 +45,8 @@ class Api:
             self.endpoint,
             self.authorizer,
             [
-                ClusterServicer("host-1", handlers, handlers, handlers).register,
-                PkiServicer("host-1", handlers).register,
+                cluster_service("host-1", handlers, handlers, handlers).register,
+                pki_service("host-1", handlers).register,
                 self._register_stream,
             ],
             server_credentials(self.authority.issue(Role.HOST, "host-1")),
