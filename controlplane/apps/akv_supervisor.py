@@ -3,15 +3,12 @@
 Kubernetes takes a pod out of its Services while any of its containers restarts, with a back-off of up to five
 minutes. The supervisor restarts the gateway process inside the container instead. It reads no configuration
 and imports no third-party library, so that it stays small and shares no cause of failure with its child.
-
-If a process dies while one of its threads waits for a hung drive, the process closes its descriptors but
-cannot be reaped. Like `akv serve`, the supervisor therefore passes a pipe to the child, and treats EOF on the
-pipe as the child's exit.
 """
 
 from __future__ import annotations
 
 import argparse
+import asyncio
 import json
 import os
 import select
@@ -20,26 +17,20 @@ import socket
 import sys
 import time
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 
+from controlplane.base.supervision import Supervised
+from controlplane.base.tasks import until_first, wait_for_event
 from controlplane.base.version import package_commit, package_version, program_version
 
 PROGRAM = "akv-supervisor"
 
-# All times are in seconds. PROBE_TIMEOUT and PROBE_INTERVAL apply to the liveness probe.
+# All times are in seconds.
 STARTUP_TIMEOUT = 120.0
 HANG_TIMEOUT = 15.0
 PROBE_TIMEOUT = 5.0
-PROBE_INTERVAL = 2.0
-# Time to wait for the child's exit code after the child has closed its pipe.
-REAP_TIMEOUT = 5.0
-FIRST_BACKOFF = 0.25
 MAX_BACKOFF = 10.0
-# A child that has run for this long resets the back-off.
-STABLE_UPTIME = 60.0
 
-_STOP_SIGNALS = {signal.SIGTERM, signal.SIGINT}
-_SIGNALS = {*_STOP_SIGNALS, signal.SIGHUP, signal.SIGCHLD}
 _EPILOG = f"""\
 COMMAND is restarted after every exit, within {MAX_BACKOFF:g} s. It is killed if /livez has not passed for
 {HANG_TIMEOUT:g} s, or for {STARTUP_TIMEOUT:g} s after its start. SIGHUP, SIGINT and SIGTERM are forwarded.
@@ -48,91 +39,89 @@ If COMMAND dies but a hung drive delays its exit, the supervisor does not wait f
 """
 
 
-class Supervisor:
-    """Runs one instance of a command at a time. The caller must first block the signals in `_SIGNALS`."""
+class Supervisor(Supervised):
+    """Runs one instance of a command at a time."""
 
     def __init__(self, command: list[str], probe_port: int) -> None:
+        super().__init__(HANG_TIMEOUT, MAX_BACKOFF, (signal.SIGKILL,))
         self._command = command
         self._probe_port = probe_port
-        self._child: int | None = None
         self._exit_code = 0
-        self._stopping = False
+        self._stopping = asyncio.Event()
         self._dropped_events = 0
 
-    def run(self) -> int:
-        """Restart the command until SIGTERM or SIGINT, and return the exit code for this process."""
+    async def run(self) -> None:
+        """Restart the command until SIGTERM or SIGINT, and then raise SystemExit."""
+        loop = asyncio.get_running_loop()
+        loop.add_signal_handler(signal.SIGHUP, self.send_signal, signal.SIGHUP)
+        for number in (signal.SIGTERM, signal.SIGINT):
+            loop.add_signal_handler(number, self._stop, number)
         self._log("Starting", level="info", release=package_version(), commit=package_commit())
-        backoff = FIRST_BACKOFF
-        while True:
-            started = time.monotonic()
-            exit_code = self._run_child()
-            if self._stopping:
-                return exit_code
-            if time.monotonic() - started > STABLE_UPTIME:
-                backoff = FIRST_BACKOFF
-            self._log("Process exited; restarting it", exit_code=exit_code, delay_seconds=backoff)
-            restart_at = time.monotonic() + backoff
-            while not self._stopping and (remaining := restart_at - time.monotonic()) > 0:
-                self._handle_signal(remaining)
-            if self._stopping:
-                return 0
-            backoff = min(2 * backoff, MAX_BACKOFF)
+        await self.keep_running()
 
-    def _run_child(self) -> int:
-        """Run the command until it has closed its descriptors, and return its exit code, or 1 if unknown."""
-        read_end, write_end = os.pipe()
-        os.set_inheritable(write_end, True)
+    def _stop(self, number: int) -> None:
+        self._stopping.set()
+        self.send_signal(number)
+
+    async def is_live(self) -> bool:
+        self._reap_orphans()
+        with suppress(OSError):
+            async with asyncio.timeout(PROBE_TIMEOUT):
+                reader, writer = await asyncio.open_connection("127.0.0.1", self._probe_port)
+                with closing(writer):
+                    writer.write(b"GET /livez HTTP/1.0\r\n\r\n")
+                    if (await reader.read(4096)).split()[1:2] == [b"200"]:
+                        self._record_answer()
+                        return True
+        return False
+
+    async def _run(self) -> None:
         try:
-            self._child = os.posix_spawnp(self._command[0], self._command, os.environ, setsigmask=())
+            await until_first(self._execute(), self._report_hang())
         except OSError as error:
             self._log("Process cannot be started", error=error.strerror)
             self._exit_code = 127
-        os.close(write_end)
-        self._watch_child(read_end)
-        os.close(read_end)
+        self._reap_orphans()
 
-        deadline = time.monotonic() + REAP_TIMEOUT
-        while self._child is not None and (remaining := deadline - time.monotonic()) > 0:
-            self._handle_signal(remaining)
-        if self._child is not None:
-            self._log("Process ended while its I/O hangs", pid=self._child)
-            os.kill(self._child, signal.SIGKILL)  # The child may have closed the pipe without exiting.
-            self._child = None
-            self._exit_code = 1
-        return self._exit_code
+    async def _report_hang(self) -> None:
+        await self._wait_hung(STARTUP_TIMEOUT)
+        self._log("Process is hung; killing it", probe_port=self._probe_port)
 
-    def _watch_child(self, pipe: int) -> None:
-        """Wait until the child is reaped or closes the pipe. Kill the child if `/livez` keeps failing."""
-        deadline = time.monotonic() + STARTUP_TIMEOUT
-        while self._child is not None and not select.select([pipe], [], [], 0)[0]:
-            if is_live(self._probe_port):
-                deadline = time.monotonic() + HANG_TIMEOUT
-            elif time.monotonic() > deadline:
-                self._log("Process is hung; killing it", probe_port=self._probe_port)
-                os.kill(self._child, signal.SIGKILL)
-                deadline = time.monotonic() + STARTUP_TIMEOUT
-            self._handle_signal(PROBE_INTERVAL)
+    async def _execute(self) -> None:
+        """Run the command, and set `_exit_code`. It keeps this process's output, so it gets another pipe."""
+        pipe, inherited = socket.socketpair()
+        pipe.setblocking(False)
+        inherited.set_inheritable(True)
+        with pipe:
+            with inherited:
+                process = await asyncio.create_subprocess_exec(*self._command, close_fds=False)
+            if self._stopping.is_set() and process.returncode is None:  # The signal came during the start.
+                process.terminate()
+            # A descendant may keep the pipe open after the command has exited.
+            ended = until_first(asyncio.get_running_loop().sock_recv(pipe, 1), process.wait())
+            try:
+                await self._wait_exit(process, ended)
+            finally:
+                code = process.returncode
+                if code is None:
+                    self._log("Process ended while its I/O hangs", pid=process.pid)
+                    code = 1
+                self._exit_code = code if code >= 0 else 128 - code
 
-    def _handle_signal(self, timeout: float) -> None:
-        received = signal.sigtimedwait(_SIGNALS, timeout)
-        if received is None:
-            return
-        if received.si_signo == signal.SIGCHLD:
-            self._reap()
-            return
-        self._stopping |= received.si_signo in _STOP_SIGNALS
-        if self._child is not None:
-            os.kill(self._child, received.si_signo)
+    async def _back_off(self, seconds: float) -> None:
+        if self._stopping.is_set():
+            sys.exit(self._exit_code)
+        self._log("Process exited; restarting it", exit_code=self._exit_code, delay_seconds=seconds)
+        if await wait_for_event(self._stopping, seconds):
+            sys.exit(0)
 
-    def _reap(self) -> None:
-        """Reap all exited children, including the orphans that a container's first process inherits."""
-        try:
-            while (exited := os.waitpid(-1, os.WNOHANG))[0]:
-                if exited[0] == self._child:
-                    code = os.waitstatus_to_exitcode(exited[1])
-                    self._child, self._exit_code = None, code if code >= 0 else 128 - code
-        except ChildProcessError:
-            pass
+    def _reap_orphans(self) -> None:
+        """Reap the orphans that a container's first process inherits. asyncio reaps the command itself."""
+        with suppress(ChildProcessError):
+            while exited := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
+                if self._process is not None and exited.si_pid == self._process.pid:
+                    return
+                os.waitpid(exited.si_pid, 0)
 
     def _log(self, event: str, **fields: object) -> None:
         """Write a line to stderr, or drop the line if the reader has stalled or gone away."""
@@ -149,18 +138,6 @@ class Supervisor:
         self._dropped_events += 1
 
 
-def is_live(port: int) -> bool:
-    """Return True if `/livez` on this loopback port answers with status 200."""
-    try:
-        with socket.socket() as connection:
-            connection.settimeout(PROBE_TIMEOUT)
-            connection.connect(("127.0.0.1", port))
-            connection.sendall(b"GET /livez HTTP/1.0\r\n\r\n")
-            return connection.recv(4096).split()[1:2] == [b"200"]
-    except OSError:
-        return False
-
-
 def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(
         prog=PROGRAM,
@@ -173,9 +150,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         "command", nargs="+", metavar="COMMAND", help="the program and its arguments, after --"
     )
     options = parser.parse_args(arguments)
-    signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
-    supervisor = Supervisor(options.command, options.probe_port)
-    sys.exit(supervisor.run())
+    asyncio.run(Supervisor(options.command, options.probe_port).run())
 
 
 if __name__ == "__main__":

@@ -21,11 +21,12 @@ from controlplane.base.files import file_version
 from controlplane.base.logging import get_logger
 from controlplane.base.programs import find_program
 from controlplane.base.reserved_port import ReservedPort
+from controlplane.base.supervision import POLL_SECONDS
 from controlplane.base.tasks import until_first
 from controlplane.health.card_cli import MAX_OUTPUT_BYTES, CardCli, CardCliError, ListedCard
 from controlplane.health.card_metrics import CardCollector, CardReader
 from controlplane.model.nvme import CardPath, DriveWarning
-from controlplane.server.child import POLL_SECONDS, Child
+from controlplane.server.child import Child
 from controlplane.server.drives.access import DriveAccess, DrivesChangedError, OpenDrives, Request
 from controlplane.server.drives.plan import CardSpec
 from controlplane.server.errors import OpenerLostError

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import logging
 import os
 import sys
 import threading
@@ -58,16 +57,6 @@ def configure_log(
         limit_repeats=level != "debug",
         filters=[drop] if is_single_server and level != "debug" else [],
     )
-    logging.getLogger("asyncio").addFilter(_is_not_about_a_reaped_child)
-
-
-def _is_not_about_a_reaped_child(record: logging.LogRecord) -> bool:
-    """Drop asyncio's warning that the exit code of a child is lost.
-
-    When asyncio signals a child that has just exited, `Popen` reaps the child before asyncio's watcher does.
-    The server signals only children that it is stopping, and does not need their exit codes.
-    """
-    return "will report returncode 255" not in str(record.msg)
 
 
 def _setting(settings: Mapping[str, object], key: str, allowed: tuple[str, ...]) -> Any:

@@ -8,8 +8,8 @@ import time
 from collections.abc import Iterable
 
 from controlplane.base.logging import get_logger
+from controlplane.base.supervision import POLL_SECONDS
 from controlplane.model.alarms import Alarm
-from controlplane.server.child import POLL_SECONDS
 from controlplane.server.components import Server
 from controlplane.server.health.alarms import NOT_CACHING, list_alarms
 from controlplane.server.health.metrics import render_metrics

@@ -10,7 +10,6 @@ from controlplane.base.tasks import cancel_and_wait
 from controlplane.gateway.control import ControlLoop, FixedCards
 from controlplane.gateway.server_paths import ServerPaths
 from controlplane.model.plan import GatewayPlan
-from controlplane.server import child
 from controlplane.server.account import prepare_directories
 from controlplane.server.budget import plan_budget, this_machine
 from controlplane.server.gateway import Gateway
@@ -42,7 +41,7 @@ async def test_failed_loop_is_restarted(
         if fault == "stall":
             await eventually(lambda: len(loops) == 1, "the first loop runs", START_TIMEOUT)
             with monkeypatch.context() as patch:
-                patch.setattr(child, "HANG_SECONDS", 0)
+                patch.setattr(gateway.control, "_hang_seconds", 0)
                 assert await gateway.control.is_live()
             loops[0].watchdog.feed("a task", 0)
         await eventually(lambda: len(loops) == 2 and loops[1].pusher.in_sync, "the next loop", START_TIMEOUT)

@@ -1,7 +1,6 @@
 """The lines that `akv serve` relays from its processes."""
 
 import json
-import logging
 import sys
 
 import pytest
@@ -63,14 +62,6 @@ def test_a_noisy_child_does_not_suppress_the_servers_lines(capsys: pytest.Captur
         relay("child", f"noise {number}")
     get_logger("server").warning("Alarm")
     assert "Alarm" in capsys.readouterr().err
-
-
-def test_asyncio_does_not_warn_about_a_child_that_was_reaped(capsys: pytest.CaptureFixture[str]) -> None:
-    configure_log({}, is_single_server=True)
-    logging.getLogger("asyncio").warning("Unknown child process pid %d, will report returncode 255", 7)
-    logging.getLogger("asyncio").warning("Another warning")
-    [logged] = capsys.readouterr().err.splitlines()
-    assert "Another warning" in logged
 
 
 def test_the_servers_own_stray_output_has_the_format() -> None:

@@ -39,8 +39,10 @@ UNREAPABLE = "import os, signal; os.closerange(3, 1024); signal.pause()"
 SUPERVISOR = """
 import ctypes
 from controlplane.apps import akv_supervisor
+from controlplane.base import supervision
 ctypes.CDLL(None).prctl(36, 1, 0, 0, 0)
-vars(akv_supervisor).update({constants})
+for name, value in {constants}.items():
+    setattr(supervision if hasattr(supervision, name) else akv_supervisor, name, value)
 akv_supervisor.main()
 """
 
@@ -49,7 +51,7 @@ akv_supervisor.main()
 def supervise(script: str, **constants: float) -> Iterator[Program]:
     with socket.create_server(("127.0.0.1", 0)) as unused:
         port = str(unused.getsockname()[1])
-    source = SUPERVISOR.format(constants={"PROBE_INTERVAL": 0.05} | constants)
+    source = SUPERVISOR.format(constants={"POLL_SECONDS": 0.05} | constants)
     child = [*GUARD, sys.executable, "-c", script, port]
     with Program([sys.executable, "-c", source, f"--probe-port={port}", "--", *child]) as supervisor:
         yield supervisor
@@ -72,7 +74,7 @@ def test_dead_stopped_or_failing_child_is_gone_before_its_replacement_serves(fau
 
 
 def test_child_that_closes_its_descriptors_but_does_not_exit_is_replaced() -> None:
-    with supervise(UNREAPABLE, REAP_TIMEOUT=0.1) as supervisor:
+    with supervise(UNREAPABLE, REAP_SECONDS=0.1) as supervisor:
         pid = supervisor.wait_event("Process ended while its I/O hangs", after=START)["pid"]
         assert supervisor.wait_event(RESTARTING, after=START)["exit_code"] == 1
         wait_until(lambda: not psutil.pid_exists(pid), "it is reaped later")
@@ -86,14 +88,16 @@ def test_child_that_never_serves_is_killed() -> None:
 
 @pytest.mark.parametrize("exit_code", [0, 2])
 def test_crash_loop_backs_off_up_to_the_limit(exit_code: int) -> None:
-    with supervise(f"raise SystemExit({exit_code})", FIRST_BACKOFF=0.01, MAX_BACKOFF=0.04) as supervisor:
+    with supervise(
+        f"raise SystemExit({exit_code})", FIRST_BACKOFF_SECONDS=0.01, MAX_BACKOFF=0.04
+    ) as supervisor:
         wait_until(lambda: len(supervisor.events(RESTARTING)) >= 4, "four restarts")
         delays = [event["delay_seconds"] for event in supervisor.events(RESTARTING)]
         assert delays[:4] == [0.01, 0.02, 0.04, 0.04]
 
 
 def test_sigterm_ends_the_back_off() -> None:
-    with supervise("raise SystemExit(2)", FIRST_BACKOFF=3600) as supervisor:
+    with supervise("raise SystemExit(2)", FIRST_BACKOFF_SECONDS=3600) as supervisor:
         supervisor.wait_event(RESTARTING, after=START)
         supervisor.send_signal(signal.SIGTERM)
         assert supervisor.wait_exit() == 0
@@ -127,9 +131,10 @@ def test_orphans_are_reaped() -> None:
         assert not supervisor.events(RESTARTING)
 
 
-def test_it_imports_only_the_version_from_akv_and_no_library() -> None:
+def test_it_imports_little_of_akv_and_no_library() -> None:
+    # asyncio loads a generated module of the standard library that `stdlib_module_names` does not list.
     script = (
-        "import sys; before = set(sys.modules); import controlplane.apps.akv_supervisor; "
+        "import asyncio, sys; before = set(sys.modules); import controlplane.apps.akv_supervisor; "
         "print(*(m for m in sys.modules.keys() - before if m.split('.')[0] not in sys.stdlib_module_names))"
     )
     output = subprocess.check_output([sys.executable, "-c", script], env=python_environment(), text=True)
@@ -138,6 +143,9 @@ def test_it_imports_only_the_version_from_akv_and_no_library() -> None:
         "controlplane.apps",
         "controlplane.apps.akv_supervisor",
         "controlplane.base",
+        "controlplane.base.backoff",
+        "controlplane.base.supervision",
+        "controlplane.base.tasks",
         "controlplane.base.version",
     }
 
