@@ -13,6 +13,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
+
+from google.protobuf.empty_pb2 import Empty
+from google.protobuf.message import DecodeError
+from google.protobuf.unknown_fields import UnknownFieldSet
 
 _METADATA, _CRC = 1, 4
 _LENGTH_BITS = (1 << 56) - 1
@@ -81,32 +86,12 @@ def _records(head: bytes) -> Iterator[bytes]:
 
 
 def _fields(message: bytes) -> dict[int, int | bytes]:
-    """Decode a protobuf message that has only varint and length-delimited fields."""
-    fields: dict[int, int | bytes] = {}
-    position = 0
-    while position < len(message):
-        tag, position = _varint(message, position)
-        value, position = _varint(message, position)
-        if tag & 7 == 0:
-            fields[tag >> 3] = value
-        elif tag & 7 == 2 and value <= len(message) - position:
-            fields[tag >> 3] = message[position : position + value]
-            position += value
-        else:
-            raise WalError("invalid protobuf field in WAL header")
-    return fields
-
-
-def _varint(message: bytes, position: int) -> tuple[int, int]:
-    value = shift = 0
-    while position < len(message) and shift < 64:
-        byte = message[position]
-        position += 1
-        value |= (byte & 0x7F) << shift
-        if byte < 0x80:
-            return value, position
-        shift += 7
-    raise WalError("unterminated varint in WAL header")
+    """Decode a protobuf message without its schema."""
+    try:
+        fields: Any = UnknownFieldSet(Empty.FromString(message))  # Its stub lacks iteration.
+    except DecodeError:
+        raise WalError("invalid protobuf in WAL header") from None
+    return {field.field_number: field.data for field in fields}
 
 
 def _bytes(value: int | bytes | None) -> bytes:
