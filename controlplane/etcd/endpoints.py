@@ -12,6 +12,7 @@ import grpc
 from akv.etcd import etcd_pb2, etcd_pb2_grpc
 from controlplane.base.addresses import parse_host_port
 from controlplane.base.backoff import Backoff, Random
+from controlplane.base.channels import DIRECT_OPTIONS
 from controlplane.base.logging import get_logger
 from controlplane.base.tasks import cancel_and_wait
 from controlplane.etcd.errors import Refusal, classify_error
@@ -40,12 +41,11 @@ CLOSE_GRACE_SECONDS = 10.0
 _NO_VALID_CERTIFICATE = "unix:/dev/null/no-valid-certificate"
 
 _OPTIONS: tuple[tuple[str, int], ...] = (
-    ("grpc.use_local_subchannel_pool", 1),
+    *DIRECT_OPTIONS,
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.min_reconnect_backoff_ms", 1000),
     ("grpc.max_reconnect_backoff_ms", 1000),
     ("grpc.enable_retries", 0),
-    ("grpc.enable_http_proxy", 0),
     # Accept large responses, because etcd does not paginate the list of leases. If leases fill the database,
     # that list is about a quarter of the database's size.
     ("grpc.max_receive_message_length", 512 << 20),

@@ -7,6 +7,7 @@ from dataclasses import asdict, dataclass
 import grpc
 
 from akv.v1 import cache_pb2, dataplane_pb2, dataplane_pb2_grpc, plan_pb2
+from controlplane.base.channels import DIRECT_OPTIONS
 from controlplane.base.unix_sockets import unix_target
 from controlplane.base.version import package_version
 from controlplane.model.generations import GenerationTable
@@ -17,8 +18,7 @@ from controlplane.model.plan import GatewayPlan, PlannedCard, UnroutableReason
 CALL_SECONDS = 2.0
 
 _OPTIONS = (
-    ("grpc.use_local_subchannel_pool", 1),
-    ("grpc.enable_http_proxy", 0),
+    *DIRECT_OPTIONS,
     ("grpc.max_receive_message_length", MAX_PLAN_BYTES),
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.min_reconnect_backoff_ms", 200),

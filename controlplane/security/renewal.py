@@ -12,6 +12,7 @@ import grpc
 
 from akv.v1 import pki_pb2, pki_pb2_grpc
 from controlplane.base.addresses import HostPort
+from controlplane.base.channels import DIRECT_OPTIONS
 from controlplane.base.logging import get_logger
 from controlplane.security import pki
 from controlplane.security.credentials import (
@@ -29,7 +30,7 @@ MAX_CHECK_SECONDS = 600.0
 CHECKS_BEFORE_EXPIRY = 10
 INVALID_CHECK_SECONDS = 5.0
 FILE_POLL_SECONDS = 5.0
-_OPTIONS = (("grpc.enable_http_proxy", 0), ("grpc.use_local_subchannel_pool", 1), *TLS_OPTIONS)
+_OPTIONS = (*DIRECT_OPTIONS, *TLS_OPTIONS)
 
 log = get_logger("renewal")
 

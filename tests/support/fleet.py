@@ -13,10 +13,10 @@ import grpc
 
 from akv.v1 import agent_pb2 as pb
 from akv.v1 import agent_pb2_grpc, fleet_pb2_grpc
+from controlplane.base.channels import DIRECT_OPTIONS
 from controlplane.etcd.client import EtcdClient
 from controlplane.etcd.election import ElectionState, campaign
 from controlplane.etcd.lease import Lease
-from controlplane.fleet.leader.api.fleet_service import insecure_channel
 from controlplane.fleet.leader.inventory.nodes import FleetTimeouts
 from controlplane.fleet.leader.service import Fleet
 from controlplane.fleet.leader.term import LeaderTerm
@@ -132,7 +132,7 @@ class FleetHost:
 
     def _channel_to(self, target: str, role: Role, name: str) -> grpc.aio.Channel:
         if not self._tls:
-            return insecure_channel(target)
+            return grpc.aio.insecure_channel(target, options=DIRECT_OPTIONS)
         return secure_channel(target, self.authority.once(role, name))
 
 

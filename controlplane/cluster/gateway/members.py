@@ -14,6 +14,7 @@ import grpc
 
 from akv.v1 import cluster_pb2, cluster_pb2_grpc
 from controlplane.base.addresses import AddressError, HostPort, is_loopback, parse_host_port
+from controlplane.base.channels import DIRECT_OPTIONS
 from controlplane.base.logging import get_logger
 from controlplane.base.resolver import ResolveError, resolve
 from controlplane.base.version import package_version
@@ -26,8 +27,7 @@ log = get_logger("members")
 MAX_MEMBERS = 64
 
 _OPTIONS = (
-    ("grpc.use_local_subchannel_pool", 1),
-    ("grpc.enable_http_proxy", 0),
+    *DIRECT_OPTIONS,
     ("grpc.enable_retries", 0),
     ("grpc.max_receive_message_length", 1 << 20),
 )

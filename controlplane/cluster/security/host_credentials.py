@@ -14,6 +14,7 @@ from datetime import datetime
 import grpc
 
 from controlplane.base.addresses import AddressError
+from controlplane.base.channels import DIRECT_OPTIONS
 from controlplane.base.files import ForeignDataError, check_files, claim_files
 from controlplane.base.logging import get_logger
 from controlplane.base.request_errors import RequestError
@@ -41,11 +42,7 @@ NO_CERTIFICATE = (
     "this host has no certificate yet: run clustercli create_cluster on the first host, and clustercli "
     "add_node -n HOST --token TOKEN on the others"
 )
-_CHANNEL_OPTIONS: tuple[tuple[str, int | str], ...] = (
-    ("grpc.enable_http_proxy", 0),
-    ("grpc.use_local_subchannel_pool", 1),
-    ("grpc.enable_retries", 0),
-)
+_CHANNEL_OPTIONS = (*DIRECT_OPTIONS, ("grpc.enable_retries", 0))
 
 log = get_logger("trust")
 

@@ -13,6 +13,7 @@ import grpc
 from akv.v1 import agent_pb2, agent_pb2_grpc
 from controlplane.base.addresses import AddressError, HostPort, is_loopback, parse_host_port
 from controlplane.base.backoff import Backoff
+from controlplane.base.channels import DIRECT_OPTIONS
 from controlplane.base.logging import get_logger
 from controlplane.base.tasks import until_first
 from controlplane.security.credentials import CredentialFiles, CredentialsError
@@ -33,8 +34,7 @@ CHANNEL_OPTIONS: tuple[tuple[str, int | str], ...] = (
     ("grpc.http2.max_pings_without_data", 0),
     ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
     ("grpc.enable_retries", 0),
-    ("grpc.enable_http_proxy", 0),
-    ("grpc.use_local_subchannel_pool", 1),
+    *DIRECT_OPTIONS,
 )
 
 SentCallback = Callable[[], Awaitable[None]]

@@ -16,12 +16,7 @@ from controlplane.etcd.election import ElectionState, LeadershipLost
 from controlplane.etcd.errors import StoreError
 from controlplane.fleet.leader.agents.connections import DisconnectReason
 from controlplane.fleet.leader.api.agent_service import AgentServicer, standby_redirect
-from controlplane.fleet.leader.api.fleet_service import (
-    ChannelFactory,
-    FleetServicer,
-    Forwarder,
-    insecure_channel,
-)
+from controlplane.fleet.leader.api.fleet_service import ChannelFactory, FleetServicer, Forwarder
 from controlplane.fleet.leader.inventory.nodes import FleetTimeouts
 from controlplane.fleet.leader.store import FleetStore
 from controlplane.fleet.leader.term import LeaderTerm
@@ -55,7 +50,7 @@ class Fleet:
         host: str,
         *,
         require_identity: bool,
-        channel: ChannelFactory = insecure_channel,
+        channel: ChannelFactory,
         timeouts: FleetTimeouts | None = None,
         clock: Clock = time.monotonic,
         wall: Clock = time.time,

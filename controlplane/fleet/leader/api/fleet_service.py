@@ -40,13 +40,6 @@ R = TypeVar("R")
 Work = Callable[[Operations, Any], Awaitable[R]]
 
 
-def insecure_channel(target: str) -> grpc.aio.Channel:
-    """Open a plaintext channel, for insecure mode only."""
-    return grpc.aio.insecure_channel(
-        target, options=[("grpc.enable_http_proxy", 0), ("grpc.use_local_subchannel_pool", 1)]
-    )
-
-
 class Forwarder:
     """Lazily opened channel from a standby to the current leader."""
 
