@@ -145,6 +145,28 @@ class LogRateLimiter:
         return key if len(self._windows) < MAX_LOG_KEYS else _OverflowKey
 
 
+class ChangeDetector:
+    """Remembers the last message, so that a periodic task logs a persistent error only once."""
+
+    def __init__(self) -> None:
+        self._last: str | None = None
+
+    @property
+    def last(self) -> str | None:
+        return self._last
+
+    def changed(self, text: str | None) -> bool:
+        """Store `text` and return True if it differs from the previous message."""
+        if text == self._last:
+            return False
+        self._last = text
+        return True
+
+    def reset(self) -> bool:
+        """Clear the stored message. Return True if a message was stored."""
+        return self.changed(None)
+
+
 def repeat_field(suppressed: int) -> dict[str, int]:
     """Return the `repeated` log field if any entries were suppressed."""
     return {"repeated": suppressed} if suppressed else {}

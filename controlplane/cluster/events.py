@@ -13,9 +13,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import Protocol
 
-from controlplane.base.logging import get_logger
+from controlplane.base.logging import ChangeDetector, get_logger
 from controlplane.base.request_errors import RequestError
-from controlplane.cluster.periodic import ChangeDetector
 from controlplane.etcd.client import EtcdClient
 from controlplane.etcd.errors import StoreError
 from controlplane.etcd.events import append_events

@@ -16,25 +16,3 @@ async def run_periodically(
     while True:
         await work()
         await take_event(wake, seconds)
-
-
-class ChangeDetector:
-    """Remembers the last message, so that a periodic task logs a persistent error only once."""
-
-    def __init__(self) -> None:
-        self._last: str | None = None
-
-    @property
-    def last(self) -> str | None:
-        return self._last
-
-    def changed(self, text: str | None) -> bool:
-        """Store `text` and return True if it differs from the previous message."""
-        if text == self._last:
-            return False
-        self._last = text
-        return True
-
-    def reset(self) -> bool:
-        """Clear the stored message. Return True if a message was stored."""
-        return self.changed(None)

@@ -17,7 +17,7 @@ from prometheus_client.exposition import CONTENT_TYPE_LATEST, generate_latest
 from controlplane.base.addresses import AddressError, HostPort, is_loopback, parse_host_port, parse_port
 from controlplane.base.http.messages import Handler, Request, Response, route
 from controlplane.base.http.server import serve_http
-from controlplane.base.logging import get_logger
+from controlplane.base.logging import ChangeDetector, get_logger
 from controlplane.base.tasks import wait_for_event
 from controlplane.security.credentials import CredentialFiles, CredentialsError
 from controlplane.security.exporter_tls import exporter_tls
@@ -120,14 +120,13 @@ async def serve(listen: HostPort, render: Render, stop: asyncio.Event, tls_dir: 
 
 async def _wait_for_certificate(tls: HttpTls, stop: asyncio.Event) -> ssl.SSLContext | None:
     """Wait until the host has joined a cluster and has a certificate. Returns None if stopped first."""
-    last_error = ""
+    log_dedup = ChangeDetector()
     while not stop.is_set():
         try:
             return tls.context()
         except CredentialsError as error:
-            if str(error) != last_error:
-                last_error = str(error)
-                log.warning("no certificate yet", reason=last_error)
+            if log_dedup.changed(str(error)):
+                log.warning("no certificate yet", reason=str(error))
         await wait_for_event(stop, TLS_POLL_SECONDS)
     return None
 

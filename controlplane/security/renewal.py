@@ -13,7 +13,7 @@ import grpc
 from akv.v1 import pki_pb2, pki_pb2_grpc
 from controlplane.base.addresses import HostPort
 from controlplane.base.channels import DIRECT_OPTIONS
-from controlplane.base.logging import get_logger
+from controlplane.base.logging import ChangeDetector, get_logger
 from controlplane.security import pki
 from controlplane.security.credentials import (
     CredentialFiles,
@@ -50,7 +50,7 @@ class CertificateRenewer:
     def __init__(self, files: CredentialFiles, hosts: Sequence[HostPort]) -> None:
         self._files = files
         self._hosts = hosts
-        self._last_problem: str | None = None
+        self._log_dedup = ChangeDetector()
         self._known_expiry: float | None = None
 
     async def run(self) -> None:
@@ -70,7 +70,7 @@ class CertificateRenewer:
         try:
             current = await asyncio.to_thread(self._files.load)
         except CredentialsError as error:
-            if self._is_new(error):
+            if self._log_dedup.changed(str(error)):
                 log.error("Certificate unusable", reason=str(error))  # noqa: TRY400 - no traceback
             return INVALID_CHECK_SECONDS
         now = pki.utc_now()
@@ -80,10 +80,10 @@ class CertificateRenewer:
             if current.renewal_due(now):
                 await self._renew(current)
         except (RenewalError, CredentialsError) as error:
-            if self._is_new(error):
+            if self._log_dedup.changed(str(error)):
                 log.warning("Certificate expires soon", expires=expiry.isoformat(), reason=str(error))
         else:
-            self._last_problem = None
+            self._log_dedup.reset()
         seconds = (expiry - now).total_seconds() / CHECKS_BEFORE_EXPIRY
         return min(MAX_CHECK_SECONDS, max(MIN_CHECK_SECONDS, seconds))
 
@@ -126,8 +126,3 @@ class CertificateRenewer:
                     outage = error.code() in {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED}
                     failures.append(f"{host}: {'unavailable' if outage else error.details()}")
         raise RenewalError(f"no host renewed {self._files.certificate}: {'; '.join(failures)}")
-
-    def _is_new(self, error: Exception) -> bool:
-        previous = self._last_problem
-        self._last_problem = str(error)
-        return previous != self._last_problem

@@ -8,7 +8,7 @@ from typing import Protocol
 import grpc
 
 from controlplane.base.files import file_version
-from controlplane.base.logging import get_logger
+from controlplane.base.logging import ChangeDetector, get_logger
 from controlplane.security.credentials import (
     CredentialFiles,
     Credentials,
@@ -52,7 +52,7 @@ class ReloadingCredentials:
         self._files = files
         self._last = grpc.ssl_channel_credentials()
         self._last_expiry = 0.0
-        self._last_warning = ""
+        self._log_dedup = ChangeDetector()
 
     def __call__(self) -> grpc.ChannelCredentials:
         """Return the latest valid credentials, logging each load error once.
@@ -65,15 +65,14 @@ class ReloadingCredentials:
         try:
             loaded = self._files.load()
         except CredentialsError as error:
-            if str(error) != self._last_warning:
-                self._last_warning = str(error)
+            if self._log_dedup.changed(str(error)):
                 log.warning("cannot load credentials", reason=str(error))
             if isinstance(error, CredentialsValidityError) and utc_now().timestamp() > self._last_expiry:
                 raise
             return self._last
         self._last = channel_credentials(loaded)
         self._last_expiry = loaded.certificate.not_valid_after_utc.timestamp()
-        self._last_warning = ""
+        self._log_dedup.reset()
         return self._last
 
 

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from akv.v1 import cache_pb2 as pb
 from controlplane.base.backoff import Attempts
-from controlplane.base.logging import get_logger
+from controlplane.base.logging import ChangeDetector, get_logger
 from controlplane.base.request_errors import InvalidRequest, NotFound, RequestError
 from controlplane.cluster.api.gateway_reports import GatewayReports
 from controlplane.cluster.cards import planned_stop
@@ -17,7 +17,6 @@ from controlplane.cluster.cards.usage import read_uptimes
 from controlplane.cluster.etcd.connection import EtcdConnection, require_cluster
 from controlplane.cluster.events import EventSink
 from controlplane.cluster.membership.local import LocalMember
-from controlplane.cluster.periodic import ChangeDetector
 from controlplane.etcd.cache_records import write_drains
 from controlplane.etcd.errors import StoreError, StoreUnavailable
 from controlplane.health.identify import CardIdentifier

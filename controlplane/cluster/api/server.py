@@ -15,9 +15,8 @@ from pathlib import Path
 import grpc
 
 from controlplane.base.files import ForeignDataError
-from controlplane.base.logging import get_logger
+from controlplane.base.logging import ChangeDetector, get_logger
 from controlplane.base.unix_sockets import unix_target
-from controlplane.cluster.periodic import ChangeDetector
 from controlplane.cluster.security.authorization import Authorizer
 from controlplane.cluster.security.enrollment import EnrollServer
 from controlplane.cluster.security.host_credentials import HostCredentials

@@ -9,12 +9,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
-from controlplane.base.logging import get_logger
+from controlplane.base.logging import ChangeDetector, get_logger
 from controlplane.cluster.cards.serial_check import SerialChecker
 from controlplane.cluster.cards.vacancies import Vacancies
 from controlplane.cluster.etcd.connection import EtcdConnection
 from controlplane.cluster.events import EventLog
-from controlplane.cluster.periodic import ChangeDetector
 from controlplane.cluster.settings import ClusterSettings
 from controlplane.etcd.cluster_records import (
     IdentityConflict,

@@ -17,7 +17,7 @@ import docker
 import requests
 from docker.errors import DockerException, ImageNotFound, NotFound
 
-from controlplane.base.logging import get_logger
+from controlplane.base.logging import ChangeDetector, get_logger
 from controlplane.cluster.etcd.binary import check_version
 from controlplane.cluster.etcd.runner import (
     LOG_FILE,
@@ -33,7 +33,6 @@ from controlplane.cluster.etcd.runner import (
     prepare_directories,
     read_exit_reason,
 )
-from controlplane.cluster.periodic import ChangeDetector
 
 CALL_SECONDS = 10
 POLL_SECONDS = 0.5

@@ -11,7 +11,7 @@ import uuid
 from akv.v1 import cluster_pb2
 from controlplane.base.addresses import HostPort, is_loopback
 from controlplane.base.backoff import Deadline
-from controlplane.base.logging import get_logger
+from controlplane.base.logging import ChangeDetector, get_logger
 from controlplane.base.request_errors import DeadlineExceeded, InvalidRequest, RequestError, Unavailable
 from controlplane.base.tasks import cancel_and_wait
 from controlplane.cluster.etcd.connection import NO_QUORUM_REMEDY, EtcdConnection
@@ -19,7 +19,6 @@ from controlplane.cluster.etcd.data_dir import check_data_dir
 from controlplane.cluster.etcd.member_file import Membership, PeerHost
 from controlplane.cluster.membership import peer_client
 from controlplane.cluster.membership.local import LocalMember
-from controlplane.cluster.periodic import ChangeDetector
 from controlplane.cluster.security.enrollment import enroll
 from controlplane.cluster.security.host_credentials import HostCredentials
 from controlplane.cluster.security.issuer import Issuer

@@ -13,8 +13,7 @@ from pathlib import Path
 
 from controlplane.base.addresses import AddressError, canonical_address, is_ip_address
 from controlplane.base.files import claim_files, write_atomically
-from controlplane.base.logging import get_logger
-from controlplane.cluster.periodic import ChangeDetector
+from controlplane.base.logging import ChangeDetector, get_logger
 from controlplane.cluster.settings import ClusterSettings
 from controlplane.exporters.ping_targets import PingTarget, PingTargetsError, encode_targets, ping_targets
 from controlplane.model.cards import ClusterSnapshot, HostRecord

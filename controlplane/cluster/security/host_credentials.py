@@ -16,9 +16,8 @@ import grpc
 from controlplane.base.addresses import AddressError
 from controlplane.base.channels import DIRECT_OPTIONS
 from controlplane.base.files import ForeignDataError, check_files, claim_files
-from controlplane.base.logging import get_logger
+from controlplane.base.logging import ChangeDetector, get_logger
 from controlplane.base.request_errors import RequestError
-from controlplane.cluster.periodic import ChangeDetector
 from controlplane.cluster.settings import MTLS, ClusterSettings
 from controlplane.etcd.endpoints import CredentialsSource
 from controlplane.model.alarms import CLOCK_WRONG, Alarm

@@ -13,7 +13,7 @@ import grpc
 
 from akv.v1 import agent_pb2 as pb
 from controlplane.base.backoff import Clock
-from controlplane.base.logging import get_logger
+from controlplane.base.logging import ChangeDetector, get_logger
 from controlplane.base.request_errors import RequestError
 from controlplane.base.tasks import wait_for_event
 from controlplane.etcd.election import LeadershipLost
@@ -78,7 +78,7 @@ class Reconciler:
         self._evicted_at: dict[str, float] = {}
         self._due = True
         self._planned_at = clock()
-        self._last_error: str | None = None
+        self._log_dedup = ChangeDetector()
         self.node_exclusions: NodeExclusions = {}
         self.unplaced: dict[str, str] = {}
         self.waiting: str | None = "the leader is starting"
@@ -180,11 +180,10 @@ class Reconciler:
         except LeadershipLost:
             raise
         except StoreError as error:
-            if str(error) != self._last_error:
+            if self._log_dedup.changed(str(error)):
                 log.warning("scheduling failed", reason=str(error))
-            self._last_error = str(error)
             return False
-        self._last_error = None
+        self._log_dedup.reset()
         return acted
 
     def _disconnect_lost_nodes(self) -> None:
