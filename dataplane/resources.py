@@ -16,6 +16,7 @@ import psutil
 
 from akv.v1 import plan_pb2
 from controlplane.base.cgroups import cgroup_limit, memory_limit
+from controlplane.base.files import read_or_empty
 from controlplane.base.logging import get_logger
 from controlplane.base.resolver import source_address
 from controlplane.base.verbs import Verbs, adapter_problems, load_pyverbs
@@ -264,7 +265,7 @@ def memlock_problems(config: GatewayConfig, cards: int, limit: int, root: Path =
     status = (root / "proc/self/status").read_text(encoding="utf-8")
     capabilities = int(status.partition("CapEff:")[2].split()[0], 16)
     # The kernel honours IPC_LOCK only in the initial user namespace, which maps every uid.
-    user_namespace = _read_text(root / "proc/self/uid_map").split() not in ([], ["0", "0", "4294967295"])
+    user_namespace = read_or_empty(root / "proc/self/uid_map").split() not in ([], ["0", "0", "4294967295"])
     exempt = capabilities >> _CAP_IPC_LOCK & 1 and not user_namespace
     if limit == resource.RLIM_INFINITY or limit >= needed or exempt:
         return []
@@ -345,15 +346,8 @@ class PathChecker:
             )
 
 
-def _read_text(file: Path) -> str:
-    try:
-        return file.read_text(encoding="utf-8", errors="replace")
-    except OSError:
-        return ""
-
-
 def _read_int(file: Path) -> int | None:
     try:
-        return int(_read_text(file))
+        return int(read_or_empty(file))
     except ValueError:
         return None

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
+from controlplane.base.files import read_or_empty
+
 _ROOT = Path("/")
 # cgroup v1 reports unlimited memory as a number near 2**63.
 _NO_MEMORY_LIMIT = 1 << 62
@@ -19,8 +21,8 @@ def cgroup_limit(root: Path, controller: str, v2_file: str, v1_file: str) -> int
         v2_file: The limit's file in version 2, such as "memory.max".
         v1_file: The limit's file in version 1. The result has the same unit as these files.
     """
-    texts = [_read(directory / v2_file) for directory in _directories(root, "")]
-    texts += [_read(directory / v1_file) for directory in _directories(root, controller)]
+    texts = [read_or_empty(directory / v2_file) for directory in _directories(root, "")]
+    texts += [read_or_empty(directory / v1_file) for directory in _directories(root, controller)]
     return min((int(text) for text in texts if text.isdecimal()), default=None)
 
 
@@ -54,12 +56,12 @@ def available_memory(root: Path = _ROOT) -> int | None:
 
 def _available_in(directory: Path, limit_files: Sequence[str], usage_file: str, prefix: str) -> int | None:
     """`prefix` starts the names of those statistics in memory.stat that include the cgroup's descendants."""
-    texts = [_read(directory / name) for name in limit_files]
+    texts = [read_or_empty(directory / name) for name in limit_files]
     limit = min((int(text) for text in texts if text.isdecimal()), default=_NO_MEMORY_LIMIT)
     if limit >= _NO_MEMORY_LIMIT:
         return None
     usage = int((directory / usage_file).read_text(encoding="ascii"))
-    statistics = dict(line.split() for line in _read(directory / "memory.stat").splitlines())
+    statistics = dict(line.split() for line in read_or_empty(directory / "memory.stat").splitlines())
     reclaimable = sum(int(statistics.get(prefix + name, 0)) for name in ("inactive_file", "active_file"))
     # The kernel updates memory.stat later than the usage, so `reclaimable` may exceed `usage`.
     return max(limit - max(usage - reclaimable, 0), 0)
@@ -69,10 +71,12 @@ def cpu_limit(root: Path = _ROOT) -> float | None:
     """Return the CPU quota in cores, or None if there is none."""
     quotas = []
     for directory in _directories(root, ""):
-        quota, _, period = _read(directory / "cpu.max").partition(" ")
+        quota, _, period = read_or_empty(directory / "cpu.max").partition(" ")
         quotas.append((quota, period))
     for directory in _directories(root, "cpu"):
-        quotas.append((_read(directory / "cpu.cfs_quota_us"), _read(directory / "cpu.cfs_period_us")))
+        quotas.append(
+            (read_or_empty(directory / "cpu.cfs_quota_us"), read_or_empty(directory / "cpu.cfs_period_us"))
+        )
     return min((int(quota) / int(period) for quota, period in quotas if quota.isdecimal()), default=None)
 
 
@@ -88,15 +92,8 @@ def _directories(root: Path, controller: str) -> list[Path]:
     would miss the limit of a privileged container, which shares the host's cgroup namespace.
     """
     group = Path()
-    for line in _read(root / "proc/self/cgroup").splitlines():
+    for line in read_or_empty(root / "proc/self/cgroup").splitlines():
         _, controllers, path = line.split(":", 2)
         if controller in controllers.split(","):
             group = Path(path.lstrip("/"))
     return [root / "sys/fs/cgroup" / controller / directory for directory in (group, *group.parents)]
-
-
-def _read(file: Path) -> str:
-    try:
-        return file.read_text(encoding="utf-8", errors="replace").strip()
-    except OSError:
-        return ""

@@ -63,6 +63,14 @@ def read_bounded(path: Path, limit: int) -> bytes:
     return data
 
 
+def read_or_empty(path: Path) -> str:
+    """Return the stripped text of a file in /sys or /proc, or an empty string if it cannot be read."""
+    try:
+        return path.read_text(encoding="utf-8", errors="replace").strip()
+    except OSError:
+        return ""
+
+
 def permission_problem(mode: int) -> str | None:
     """Explain why a secret must not be kept in a file with this `st_mode`, or return None.
 

@@ -11,6 +11,7 @@ import os
 from pathlib import Path
 
 from controlplane.base.cgroups import cpu_limit
+from controlplane.base.files import read_or_empty
 from controlplane.model.nvme import MAX_CARD_LIMIT, QUEUE_MEMORY_BYTES
 
 _ROOT = Path("/")
@@ -51,18 +52,18 @@ def link_rates(root: Path = _ROOT) -> dict[str, float]:
     """
     rates = {}
     for interface in sorted(root.glob("sys/class/net/*")):
-        megabits = _read(interface / "speed")
+        megabits = read_or_empty(interface / "speed")  # unreadable while the link is down
         if (
             (interface / "device").exists()
-            and _read(interface / "operstate") == "up"
+            and read_or_empty(interface / "operstate") == "up"
             and megabits.isdecimal()
         ):
             rates[interface.name] = int(megabits) * 1e6 / 8
     for port in sorted(root.glob("sys/class/infiniband/*/ports/*")):
         adapter = port.parent.parent
         counted = any(interface.name in rates for interface in adapter.glob("device/net/*"))
-        gigabits = _read(port / "rate").partition(" ")[0]
-        active = _read(port / "state").endswith("ACTIVE")
+        gigabits = read_or_empty(port / "rate").partition(" ")[0]
+        active = read_or_empty(port / "state").endswith("ACTIVE")
         if (adapter / "device").exists() and active and gigabits and not counted:
             rates[f"{adapter.name}/{port.name}"] = float(gigabits) * 1e9 / 8
     return rates
@@ -101,10 +102,3 @@ def workers_for_links() -> int:
     """Return the worker count for this host's network links, leaving one usable core for Python."""
     workers = workers_for_rate(os.cpu_count() or 1, network_rate())
     return max(min(workers, usable_cores() - 1), 1)
-
-
-def _read(file: Path) -> str:
-    try:
-        return file.read_text(encoding="utf-8", errors="replace").strip()
-    except OSError:  # reading the speed of a link that is down fails with EINVAL
-        return ""
