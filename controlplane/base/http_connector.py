@@ -1,4 +1,4 @@
-"""Name resolution with a deadline for HTTP clients."""
+"""Bounds for HTTP clients: a deadline for name resolution, and a size limit for responses."""
 
 from __future__ import annotations
 
@@ -41,3 +41,13 @@ def new_connector(resolve_seconds: float) -> aiohttp.TCPConnector:
             ClientConnectorDNSError.
     """
     return aiohttp.TCPConnector(resolver=_Resolver(resolve_seconds), use_dns_cache=False)
+
+
+async def read_body(response: aiohttp.ClientResponse, limit: int) -> bytes | None:
+    """Return the response's body, or None as soon as it exceeds `limit` bytes."""
+    body = bytearray()
+    async for chunk in response.content.iter_any():
+        body += chunk
+        if len(body) > limit:
+            return None
+    return bytes(body)

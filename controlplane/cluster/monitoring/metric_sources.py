@@ -18,7 +18,7 @@ import aiohttp
 from prometheus_client.parser import text_string_to_metric_families
 
 from controlplane.base.addresses import AddressError, canonical_host
-from controlplane.base.http_connector import new_connector
+from controlplane.base.http_connector import new_connector, read_body
 from controlplane.cluster.monitoring.scrape_config import CARD_JOB, PING_JOB
 from controlplane.health.card_cli import drive_error_text
 from controlplane.security.credentials import CredentialsError
@@ -138,7 +138,9 @@ class HttpReader:
             ) as response:
                 if response.status != 200:
                     raise HttpReadError(f"returned HTTP {response.status}")
-                return await self._read_bounded(response.content)
+                if (body := await read_body(response, self._max_bytes)) is None:
+                    raise ResponseTooLargeError(f"returned more than {self._max_bytes} bytes")
+                return body
         except TimeoutError:
             raise HttpReadError(f"timed out after {self._timeout:g} s") from None
         except aiohttp.ClientConnectorDNSError:
@@ -161,14 +163,6 @@ class HttpReader:
     async def close(self) -> None:
         if self._session is not None:
             await self._session.close()
-
-    async def _read_bounded(self, content: aiohttp.StreamReader) -> bytes:
-        body = bytearray()
-        async for chunk in content.iter_any():
-            body += chunk
-            if len(body) > self._max_bytes:
-                raise ResponseTooLargeError(f"returned more than {self._max_bytes} bytes")
-        return bytes(body)
 
 
 class MetricSource(Protocol):

@@ -25,6 +25,7 @@ from akv.v1 import cluster_pb2
 from controlplane.base.addresses import HostPort
 from controlplane.base.http.messages import Handler, Request, Response, route
 from controlplane.base.http.server import serve_http
+from controlplane.base.http_connector import read_body
 from controlplane.base.logging import LogRateLimiter, get_logger, repeat_field
 from controlplane.base.request_errors import InvalidRequest, RequestError, Unavailable
 from controlplane.cluster.security.host_credentials import HostCredentials
@@ -336,12 +337,9 @@ def _session() -> aiohttp.ClientSession:
 
 
 async def _read_bounded(response: aiohttp.ClientResponse, limit: int) -> bytes:
-    data = await response.content.read(limit + 1)
-    while len(data) <= limit and (more := await response.content.read(limit + 1)):
-        data += more
-    if len(data) > limit:
+    if (body := await read_body(response, limit)) is None:
         raise OSError(f"response exceeds {limit} bytes")
-    return data
+    return body
 
 
 def _url(via: HostPort, path: str) -> str:

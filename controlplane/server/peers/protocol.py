@@ -13,6 +13,7 @@ from pydantic import ValidationError
 
 from controlplane.base.addresses import HostPort, canonical_address
 from controlplane.base.http.messages import Handler, Request, Response, route
+from controlplane.base.http_connector import read_body
 from controlplane.base.version import package_version
 from controlplane.model.compatibility import refusal_between
 from controlplane.server.peers.messages import MAX_CLEARS, Answer, Failure, Inquiry, Versioned
@@ -105,7 +106,6 @@ def _unreachable(cause: str) -> Failure:
 async def _exchange(inquiry: Inquiry, secret: PeerSecret) -> Answer | Failure:
     request = inquiry.model_dump_json().encode()
     signature = secret.sign(_INQUIRY_CONTEXT, request)
-    body = bytearray()
     async with aiohttp.request(
         "POST",
         HostPort(inquiry.address, PEER_PORT).url("http") + PATH,
@@ -117,14 +117,11 @@ async def _exchange(inquiry: Inquiry, secret: PeerSecret) -> Answer | Failure:
     ) as response:
         if response.status != HTTPStatus.OK:
             return _REFUSALS.get(response.status, _NOT_A_PEER)
-        async for chunk in response.content.iter_any():
-            body += chunk
-            if len(body) > MAX_ANSWER_BYTES:
-                return _NOT_A_PEER
+        body = await read_body(response, MAX_ANSWER_BYTES)
     # The request's signature is the context, which ties the answer to this request's nonce and address.
-    if not secret.verify(signature, bytes(body), response.headers.get(SIGNATURE_HEADER, "")):
+    if body is None or not secret.verify(signature, body, response.headers.get(SIGNATURE_HEADER, "")):
         return _NOT_A_PEER
-    return read_answer(bytes(body))
+    return read_answer(body)
 
 
 def read_answer(body: bytes) -> Answer | Failure:
