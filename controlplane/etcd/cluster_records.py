@@ -14,8 +14,8 @@ from akv.etcd import etcd_pb2 as pb
 from controlplane.base.backoff import Attempts
 from controlplane.etcd import codec, kv, schema
 from controlplane.etcd.client import EtcdClient
-from controlplane.etcd.errors import OutcomeUnknown, StoreError, StoreUnavailable
-from controlplane.etcd.writes import delete_key, put_if_changed
+from controlplane.etcd.errors import StoreError, StoreUnavailable
+from controlplane.etcd.writes import delete_key, put_if_changed, try_txn
 from controlplane.model.card_check import CardCheck
 from controlplane.model.cards import ClusterConfig, HostRecord, RegistryEntry
 
@@ -34,7 +34,6 @@ class IdentityConflict(StoreError):
             f"({registered.nqn}): two cards have one serial or one NQN, or the card was reinitialised (then "
             f"forget the registered one first, with clustercli cards forget {registered.serial})"
         )
-        self.registered = registered
 
 
 async def register_card(client: EtcdClient, serial: str, nqn: str, uuid: str) -> RegistryEntry:
@@ -58,7 +57,9 @@ async def register_card(client: EtcdClient, serial: str, nqn: str, uuid: str) ->
         join_seq = 1 + max((entry.join_seq for entry in entries.values()), default=0)
         # Validate before writing, because an invalid entry would block all later registrations.
         entry = codec.REGISTRY.decode(codec.REGISTRY.encode(RegistryEntry(serial, nqn, uuid, join_seq)))
-        if await _create_entry(client, entry, revision):
+        key = schema.registry_key(serial)
+        compare = [kv.absent(key), kv.prefix_not_newer(schema.REGISTRY_PREFIX, revision)]
+        if await try_txn(client, compare, [kv.put(key, codec.REGISTRY.encode(entry))]):
             return entry
     raise StoreUnavailable(f"card {serial} could not be registered: every attempt conflicted or timed out")
 
@@ -92,10 +93,7 @@ async def write_config_if_unchanged(client: EtcdClient, config: ClusterConfig, r
         kv.not_newer(schema.CONFIG_KEY, revision),
         kv.prefix_not_newer(schema.REGISTRY_PREFIX, revision),
     ]
-    try:
-        return (await client.txn(compare, [kv.put(schema.CONFIG_KEY, codec.CONFIG.encode(config))])).succeeded
-    except OutcomeUnknown:
-        return False
+    return await try_txn(client, compare, [kv.put(schema.CONFIG_KEY, codec.CONFIG.encode(config))])
 
 
 async def _read_registry(client: EtcdClient) -> tuple[dict[str, RegistryEntry], int]:
@@ -114,16 +112,6 @@ def _decode_entry(key: schema.RecordKey, value: bytes) -> RegistryEntry:
         return codec.REGISTRY.decode(value, serial=key.name)
     except codec.RecordError as error:
         raise codec.RecordError(f"record {key} is unreadable: {error}; forget that card first") from None
-
-
-async def _create_entry(client: EtcdClient, entry: RegistryEntry, revision: int) -> bool:
-    """Create the entry unless the registry was written after `revision`. On False, read again and retry."""
-    key = schema.registry_key(entry.serial)
-    compare = [kv.absent(key), kv.prefix_not_newer(schema.REGISTRY_PREFIX, revision)]
-    try:
-        return (await client.txn(compare, [kv.put(key, codec.REGISTRY.encode(entry))])).succeeded
-    except OutcomeUnknown:
-        return False
 
 
 async def read_host(client: EtcdClient, host: str) -> HostRecord | None:
@@ -159,12 +147,9 @@ async def update_host(
         desired = change(current)
         if desired is None or desired == current:
             return current
-        compare = [kv.unchanged(key, pair.mod_revision if pair is not None else 0), *conditions]
-        try:
-            if (await client.txn(compare, [kv.put(key, codec.HOST.encode(desired))])).succeeded:
-                return desired
-        except OutcomeUnknown:
-            continue
+        compare = [kv.as_read(key, pair), *conditions]
+        if await try_txn(client, compare, [kv.put(key, codec.HOST.encode(desired))]):
+            return desired
     raise StoreUnavailable(f"cannot update host {host}: every attempt conflicted or timed out")
 
 

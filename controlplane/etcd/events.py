@@ -8,7 +8,8 @@ from dataclasses import dataclass
 from controlplane.base.backoff import Attempts
 from controlplane.etcd import codec, kv, schema
 from controlplane.etcd.client import EtcdClient
-from controlplane.etcd.errors import OutcomeUnknown, StoreUnavailable
+from controlplane.etcd.errors import StoreUnavailable
+from controlplane.etcd.writes import try_txn
 from controlplane.model.events import EVENTS_KEPT, MAX_TEXT, ClusterEvent, EventDetails
 
 EVENTS_PREFIX = schema.PRIVATE_PREFIX + b"events/"
@@ -54,11 +55,8 @@ async def append_events(client: EtcdClient, host: str, events: Sequence[EventDet
         last = first + len(events) - 1
         old = sorted(number for number in used if number <= last - EVENTS_KEPT)
         operations += [kv.delete(_key(number)) for number in old[:_MAX_DELETES]]
-        try:
-            if (await client.txn([kv.absent(_key(first))], operations)).succeeded:
-                return
-        except OutcomeUnknown:
-            continue
+        if await try_txn(client, [kv.absent(_key(first))], operations):
+            return
     raise StoreUnavailable("cannot append events: every attempt conflicted or timed out")
 
 

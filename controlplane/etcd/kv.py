@@ -61,6 +61,11 @@ def unchanged(key: bytes, mod_revision: int) -> pb.Compare:
     return pb.Compare(result=pb.Compare.EQUAL, target=pb.Compare.MOD, key=key, mod_revision=mod_revision)
 
 
+def as_read(key: bytes, pair: pb.KeyValue | None) -> pb.Compare:
+    """True while the key is unchanged since a read returned `pair`, which is None for a missing key."""
+    return unchanged(key, pair.mod_revision if pair is not None else 0)
+
+
 def not_newer(key: bytes, revision: int) -> pb.Compare:
     """True while the key was not written after `revision`."""
     return pb.Compare(result=pb.Compare.LESS, target=pb.Compare.MOD, key=key, mod_revision=revision + 1)

@@ -20,7 +20,7 @@ from controlplane.base.backoff import Attempts
 from controlplane.etcd import codec, kv, schema
 from controlplane.etcd.client import EtcdClient
 from controlplane.etcd.errors import OutcomeUnknown, StoreUnavailable
-from controlplane.etcd.writes import put_if_changed
+from controlplane.etcd.writes import put_if_changed, try_txn
 from controlplane.model.cards import NonEmptyStr
 
 PKI_PREFIX = schema.PRIVATE_PREFIX + b"pki/"
@@ -95,12 +95,8 @@ async def claim_name(client: EtcdClient, record: NameRecord) -> NameRecord:
         existing = _decode_name(pair) if pair is not None else record
         if existing.role != record.role or existing.revoked:
             return existing
-        compare = [kv.unchanged(key, pair.mod_revision if pair is not None else 0)]
-        try:
-            if (await client.txn(compare, [kv.put(key, value)])).succeeded:
-                return record
-        except OutcomeUnknown:
-            continue
+        if await try_txn(client, [kv.as_read(key, pair)], [kv.put(key, value)]):
+            return record
     raise StoreUnavailable(f"cannot claim name {record.name}: every attempt conflicted or timed out")
 
 
@@ -124,7 +120,7 @@ async def unless_revoked(client: EtcdClient, name: str) -> pb.Compare | None:
     pair = await client.get(key)
     if pair is not None and _decode_name(pair).revoked:
         return None
-    return kv.unchanged(key, pair.mod_revision if pair is not None else 0)
+    return kv.as_read(key, pair)
 
 
 async def read_tokens(client: EtcdClient) -> tuple[TokenRecord, ...]:

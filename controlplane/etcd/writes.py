@@ -86,7 +86,7 @@ async def put_if_changed(
         current = await client.get(key)
         if current is not None and current.value == value:
             return False
-        if await _try_write(client, key, current, kv.put(key, value), fence):
+        if await try_txn(client, [kv.as_read(key, current)], [kv.put(key, value)], fence):
             return True
     raise StoreUnavailable(f"cannot write {key.decode()}: every attempt conflicted or timed out")
 
@@ -97,9 +97,24 @@ async def delete_key(client: EtcdClient, key: bytes, fence: Leadership | None = 
         current = await client.get(key)
         if current is None:
             return False
-        if await _try_write(client, key, current, kv.delete(key), fence):
+        if await try_txn(client, [kv.as_read(key, current)], [kv.delete(key)], fence):
             return True
     raise StoreUnavailable(f"cannot delete {key.decode()}: every attempt conflicted or timed out")
+
+
+async def try_txn(
+    client: EtcdClient,
+    compare: Sequence[pb.Compare],
+    success: Sequence[pb.RequestOp],
+    fence: Leadership | None = None,
+) -> bool:
+    """Run a transaction. Returns False after a conflict or a lost response, so read again before a retry."""
+    try:
+        if fence is not None:
+            return await fenced_txn(client, fence, compare, success)
+        return (await client.txn(compare, success)).succeeded
+    except OutcomeUnknown:
+        return False
 
 
 async def fenced_txn(
@@ -116,20 +131,3 @@ async def fenced_txn(
     if not pairs or not fence.is_held_by(pairs[0]):
         raise LeadershipLost("this process is no longer the leader")
     return False
-
-
-async def _try_write(
-    client: EtcdClient,
-    key: bytes,
-    current: pb.KeyValue | None,
-    operation: pb.RequestOp,
-    fence: Leadership | None,
-) -> bool:
-    """Write unless the key changed since `current`. Returns False on a conflict or a lost response."""
-    compare = [kv.unchanged(key, current.mod_revision if current is not None else 0)]
-    try:
-        if fence is not None:
-            return await fenced_txn(client, fence, compare, [operation])
-        return (await client.txn(compare, [operation])).succeeded
-    except OutcomeUnknown:
-        return False

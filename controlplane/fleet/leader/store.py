@@ -18,9 +18,9 @@ from controlplane.etcd import kv, schema
 from controlplane.etcd.client import EtcdClient
 from controlplane.etcd.codec import Codec, RecordError
 from controlplane.etcd.election import Leadership, LeadershipLost
-from controlplane.etcd.errors import OutcomeUnknown, StoreUnavailable
+from controlplane.etcd.errors import StoreUnavailable
 from controlplane.etcd.snapshot import read_snapshot
-from controlplane.etcd.writes import fenced_txn
+from controlplane.etcd.writes import try_txn
 from controlplane.fleet.catalogue import (
     Assignment,
     CatalogueError,
@@ -256,10 +256,7 @@ class FleetStore:
         ]
         async for _ in Attempts(_ATTEMPTS):
             compare = [kv.unchanged(key, self._revisions.get(key, 0)) for key in changes]
-            try:
-                done = await fenced_txn(self._client, self._fence, compare, operations)
-            except OutcomeUnknown:
-                done = False
+            done = await try_txn(self._client, compare, operations, self._fence)
             if await self._reread(changes) or done:
                 return
         raise StoreUnavailable("cannot write fleet records: every attempt conflicted or timed out")
