@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from typing import TypeVar
 
 import grpc
@@ -26,13 +27,13 @@ JoinResponse = cluster_pb2.JoinClusterResponse
 CALL_SECONDS = 5.0
 HEALTH_CHECK_SECONDS = 1.0
 EPOCH_SECONDS = 2.0
-_PERMANENT_ERRORS = frozenset(
-    {
-        grpc.StatusCode.FAILED_PRECONDITION,
-        grpc.StatusCode.INVALID_ARGUMENT,
-        grpc.StatusCode.UNAUTHENTICATED,
-    }
-)
+_ERRORS = {
+    grpc.StatusCode.NOT_FOUND: NotFound,
+    grpc.StatusCode.PERMISSION_DENIED: PermissionDenied,
+    grpc.StatusCode.FAILED_PRECONDITION: RequestError,
+    grpc.StatusCode.INVALID_ARGUMENT: RequestError,
+    grpc.StatusCode.UNAUTHENTICATED: RequestError,
+}
 
 
 def parse_via(text: str, default_port: int, *, secure: bool) -> HostPort:
@@ -166,10 +167,8 @@ async def check_peer(
     """Call CheckPeer on `target`. Raises RequestError."""
     async with host_credentials.channel(target) as channel:
         stub: cluster_pb2_grpc.OperatorServiceAsyncStub = cluster_pb2_grpc.OperatorServiceStub(channel)
-        try:
+        with _request_errors(target):
             return await stub.CheckPeer(request, timeout=CALL_SECONDS)
-        except grpc.aio.AioRpcError as error:
-            raise _as_cluster_error(target, error) from None
 
 
 async def is_up(
@@ -187,6 +186,18 @@ async def is_up(
     return bool(response.status == health_pb2.HealthCheckResponse.SERVING)
 
 
+@contextmanager
+def _request_errors(target: str) -> Iterator[None]:
+    """Convert the error of a gRPC call on `target` to a RequestError."""
+    try:
+        yield
+    except grpc.aio.AioRpcError as error:
+        details = error.details() or error.code().name
+        if error.code() in _ERRORS:
+            raise _ERRORS[error.code()](details) from None
+        raise Unavailable(f"{target} is unavailable ({details})") from None
+
+
 async def _call(
     host_credentials: HostCredentials,
     target: str,
@@ -194,18 +205,5 @@ async def _call(
 ) -> T:
     async with host_credentials.channel(target, any_host=True) as channel:
         stub: cluster_pb2_grpc.ClusterServiceAsyncStub = cluster_pb2_grpc.ClusterServiceStub(channel)
-        try:
+        with _request_errors(target):
             return await call(stub)
-        except grpc.aio.AioRpcError as error:
-            raise _as_cluster_error(target, error) from None
-
-
-def _as_cluster_error(target: str, error: grpc.aio.AioRpcError) -> RequestError:
-    details = error.details() or error.code().name
-    if error.code() is grpc.StatusCode.NOT_FOUND:
-        return NotFound(details)
-    if error.code() is grpc.StatusCode.PERMISSION_DENIED:
-        return PermissionDenied(details)
-    if error.code() in _PERMANENT_ERRORS:
-        return RequestError(details)
-    return Unavailable(f"{target} is unavailable ({details})")

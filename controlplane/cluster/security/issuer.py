@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import base64
 import binascii
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from datetime import datetime, timedelta
 
@@ -131,10 +131,8 @@ class Issuer:
         """
         self._require_mtls()
         client = self._connection.request_client
-        try:
+        with _etcd_errors(f"revoke {name[:80]}"):
             record = await read_host(client, name) if name else None
-        except StoreError as error:
-            raise _cannot_revoke(name, error) from error
         if record is not None and record.enabled:
             raise InvalidRequest(f"{name} is still in the cluster: run remove_node -n {name} --revoke")
         return pki_pb2.RevokeNameResponse(role=await revoke_access(client, name))
@@ -154,7 +152,7 @@ class Issuer:
         token = JoinToken.new(self._settings.enroll_port, fingerprint)
         now = self._now().timestamp()
         record = TokenRecord(token.token_id, pki_records.hash_of(token.secret), now + ttl)
-        try:
+        with _etcd_errors("create a token"):
             tokens = await pki_records.read_tokens(self._connection.request_client)
             expired = [old for old in tokens if old.expires <= now]
             if len(tokens) - len(expired) >= MAX_OPEN_TOKENS:
@@ -162,8 +160,6 @@ class Issuer:
                     f"{MAX_OPEN_TOKENS} unused join tokens already exist: use one, or wait for them to expire"
                 )
             await pki_records.add_token(self._connection.request_client, record, expired)
-        except StoreError as error:
-            raise Unavailable(f"cannot create a token: etcd: {error}; try again") from error
         log.info("join token created", id=token.token_id, ttl_seconds=ttl)
         return pki_pb2.CreateTokenResponse(token=token.text(), expires=record.expires)
 
@@ -186,22 +182,16 @@ class Issuer:
             RequestError: The token or request is invalid, or etcd is unavailable.
         """
         self._require_mtls()
-        key, authority, identity = (
-            self._key_of(request_pem),
-            self._credentials.load_authority(),
-            Identity(Role.HOST, host),
-        )
+        key = self._key_of(request_pem)
+        authority = self._credentials.load_authority()
+        identity = Identity(Role.HOST, host)
         try:
             pki.checked_name(host)
             address = canonical_host(address)
         except (PkiError, AddressError) as error:
             raise InvalidRequest(str(error)) from error
-        try:
+        with _etcd_errors(f"consume join token {token_id[:12]}"):
             await self._consume_token(token_id, _decode_secret(secret), identity)
-        except StoreError as error:
-            raise Unavailable(
-                f"cannot consume join token {token_id[:12]}: etcd: {error}; try again"
-            ) from error
         certificate = pki.issue(
             authority, key, identity, self._now(), self._settings.certificate_days, [address]
         )
@@ -224,10 +214,8 @@ class Issuer:
             RequestError: The token is unknown, used or expired, or etcd is unavailable.
         """
         self._require_mtls()
-        try:
+        with _etcd_errors(f"read join token {token_id[:12]}"):
             await self._find_valid_token(token_id, _decode_secret(secret))
-        except StoreError as error:
-            raise Unavailable(f"cannot read join token {token_id[:12]}: etcd: {error}; try again") from error
 
     async def overview(self) -> pki_pb2.GetPkiResponse:
         """Return the CA, the issued certificates and the unused tokens. Raises RequestError."""
@@ -290,10 +278,8 @@ class Issuer:
             RequestError: The name is revoked or has another role, or etcd is unavailable.
         """
         record = self._name(identity, certificate)
-        try:
+        with _etcd_errors(f"issue a certificate for {identity}"):
             holder = await pki_records.claim_name(self._connection.request_client, record)
-        except StoreError as error:
-            raise _cannot_issue(identity, error) from error
         _check_role(holder, identity)
 
     async def _grant_access(self, identity: Identity) -> None:
@@ -301,14 +287,12 @@ class Issuer:
         if identity.role not in _ETCD_ROLES:
             return
         client = self._connection.request_client
-        try:
+        with _etcd_errors(f"issue a certificate for {identity}"):
             await add_user(client, identity.name, _ETCD_ROLES[identity.role])
             holder = await pki_records.read_name(client, identity.name)
             if holder is not None and holder.revoked:
                 await remove_user(client, identity.name)
                 _check_role(holder, identity)
-        except StoreError as error:
-            raise _cannot_issue(identity, error) from error
 
     async def _consume_token(self, token_id: str, secret: bytes, identity: Identity) -> None:
         """Delete the token if it is valid and the name is available. Raises RequestError or StoreError."""
@@ -355,7 +339,7 @@ async def revoke_access(client: EtcdClient, name: str) -> str:
         NotFound: No certificate was issued to the name.
         Unavailable: An etcd call failed.
     """
-    try:
+    with _etcd_errors(f"revoke {name[:80]}"):
         revoked = await pki_records.revoke_name(client, name)
         if revoked is None:
             raise NotFound(f"no certificate was issued to {name[:80]!r}: see clustercli pki show")
@@ -365,18 +349,17 @@ async def revoke_access(client: EtcdClient, name: str) -> str:
         # Disable the host, which may have rejoined since its removal.
         if revoked.role == Role.HOST:
             await update_host(client, name, lambda record: record and replace(record, enabled=False))
-    except StoreError as error:
-        raise _cannot_revoke(name, error) from error
     log.info("name revoked", name=name, role=revoked.role)
     return revoked.role
 
 
-def _cannot_revoke(name: str, error: StoreError) -> Unavailable:
-    return Unavailable(f"cannot revoke {name[:80]}: etcd: {error}; try again")
-
-
-def _cannot_issue(identity: Identity, error: StoreError) -> Unavailable:
-    return Unavailable(f"cannot issue a certificate for {identity}: etcd: {error}; try again")
+@contextmanager
+def _etcd_errors(action: str) -> Iterator[None]:
+    """Convert a StoreError to Unavailable. `action` completes "cannot …" in the message."""
+    try:
+        yield
+    except StoreError as error:
+        raise Unavailable(f"cannot {action}: etcd: {error}; try again") from error
 
 
 def _check_role(holder: NameRecord, identity: Identity) -> None:
