@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any, TypeVar
 
 import grpc
 
-from akv.v1 import cluster_pb2_grpc
 from clustercli.target import Target
 from controlplane.base.request_errors import HOST_METADATA
 
 EXIT_FAILED, EXIT_USAGE, EXIT_UNREACHABLE = 1, 2, 3
-
-T = TypeVar("T")
 
 
 # A retry may succeed once the host, leader or node is available again.
@@ -39,34 +35,15 @@ class UnsupportedCallError(CallError):
     """The target does not implement the RPC, as when a cluster-only command is sent to `akv serve`."""
 
 
-def call_cluster(
-    target: Target,
-    timeout: float,
-    action: str,
-    method: Callable[[Any], Callable[..., T]],
-    request: Any,
-    service: Callable[[grpc.Channel], Any] = cluster_pb2_grpc.ClusterServiceStub,
-) -> T:
-    """Make one unary call on a new channel and return its response.
+@contextmanager
+def connect(target: Target, timeout: float, action: str) -> Iterator[grpc.Channel]:
+    """Open a channel, and convert gRPC errors raised in the `with` block to CallError.
 
     Args:
         target: Host to call.
-        timeout: Deadline in seconds.
+        timeout: The calls' deadline in seconds, for error messages.
         action: Command name, used as the prefix of error messages.
-        method: Selects the method from the stub.
-        request: Request message.
-        service: Stub class.
-
-    Raises:
-        CallError: The host was unreachable or returned an error.
     """
-    with connect(target, timeout, action) as channel:
-        return method(service(channel))(request, timeout=timeout)
-
-
-@contextmanager
-def connect(target: Target, timeout: float, action: str) -> Iterator[grpc.Channel]:
-    """Open a channel, and convert gRPC errors raised in the `with` block to CallError. See `call_cluster`."""
     with target.channel() as channel:
         try:
             yield channel

@@ -10,7 +10,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from enum import StrEnum
-from operator import attrgetter
 from typing import Annotated, Any, ClassVar
 
 import typer
@@ -29,7 +28,7 @@ from akv.v1 import (
     recovery_pb2,
     recovery_pb2_grpc,
 )
-from clustercli.call import EXIT_FAILED, CallError, call_cluster
+from clustercli.call import EXIT_FAILED, CallError, connect
 from clustercli.output import escape_controls, escape_document, to_document
 from clustercli.render.status import banner
 from clustercli.target import Target
@@ -98,9 +97,13 @@ class Session:
             CallError: The host was unreachable or returned an error.
         """
         service, method = _RPC_BY_REQUEST[request.DESCRIPTOR.full_name]
-        return call_cluster(
-            self.target, self.timeout or seconds, action, attrgetter(method), request, service
-        )
+        timeout = self.timeout or seconds
+        with connect(self.target, timeout, action) as channel:
+            return getattr(service(channel), method)(request, timeout=timeout)
+
+    def fetch(self, action: str, request: Message, seconds: float = READ_SECONDS) -> dict[str, Any]:
+        """Make a `call`, and return its response as a document."""
+        return to_document(self.call(action, request, seconds))
 
     def status(self) -> dict[str, Any]:
         """Return the active alarms and the age of the cluster's records.
@@ -108,7 +111,7 @@ class Session:
         If the call fails, the result contains an `alarms-unavailable` alarm that describes the failure.
         """
         try:
-            return to_document(self.call("alarms", cluster_pb2.ListAlarmsRequest()))
+            return self.fetch("alarms", cluster_pb2.ListAlarmsRequest())
         except CallError as error:
             alarm = cluster_pb2.Alarm(
                 name="alarms-unavailable",

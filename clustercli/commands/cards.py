@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from functools import partial
+from typing import Annotated
 
 import typer
 
@@ -28,12 +29,7 @@ def cards(context: typer.Context, watch: WatchFlag = False, every: WatchEvery = 
     if context.invoked_subcommand is not None:
         return
     session = session_of(context)
-
-    def fetch() -> dict[str, Any]:
-        request = cluster_pb2.ListCardsRequest()
-        response = session.call("cards", request)
-        return to_document(response)
-
+    fetch = partial(session.fetch, "cards", cluster_pb2.ListCardsRequest())
     session.present(fetch, render_cluster.cards_table, Watch(watch, every))
 
 
@@ -50,10 +46,7 @@ def drain(
     """
     session = session_of(context)
     session.call("cards drain", cache_pb2.DrainCardRequest(xdp_serial=serial, undo=undo), WRITE_SECONDS)
-
-    def fetch() -> dict[str, Any]:
-        return to_document(session.call("cards drain", cache_pb2.GetDrainRequest(xdp_serial=serial)))
-
+    fetch = partial(session.fetch, "cards drain", cache_pb2.GetDrainRequest(xdp_serial=serial))
     session.present(fetch, render_cache.drain_text, Watch(watch, every))
 
 
@@ -99,10 +92,5 @@ def plan(
 ) -> None:
     """Show the slot plan and its hash (fingerprint), as gateways compute them from the registered cards."""
     session = session_of(context)
-
-    def fetch() -> dict[str, Any]:
-        request = cluster_pb2.ShowPlanRequest(num_dbs=num_dbs)
-        response = session.call("plan", request)
-        return to_document(response)
-
+    fetch = partial(session.fetch, "plan", cluster_pb2.ShowPlanRequest(num_dbs=num_dbs))
     session.present(fetch, render_cluster.plan_table, Watch(watch, every))

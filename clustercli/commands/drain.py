@@ -45,7 +45,7 @@ def drain_host(
     started = session.call("drain_host", pb.DrainHostRequest(host=node, seconds=seconds, undo=undo))
     request = pb.GetHostDrainRequest(host=started.host)
     if undo:
-        session.show(to_document(session.call("drain_host", request)), render_cache.host_undrained_text)
+        session.show(session.fetch("drain_host", request), render_cache.host_undrained_text)
         return
     if started.no_receiver:
         status = pb.GetHostDrainResponse(host=started.host, state=pb.HOST_DRAIN_STATE_NO_RECEIVER)

@@ -11,7 +11,7 @@ import typer
 from akv.v1 import fleet_pb2
 from clustercli.call import EXIT_FAILED, CallError
 from clustercli.fleet.render.fleet import progress_text, shard_state
-from clustercli.output import escape_controls, to_document
+from clustercli.output import escape_controls
 from clustercli.poller import Poller
 from clustercli.session import Session
 
@@ -31,7 +31,7 @@ def warn(warnings: Iterable[str]) -> None:
 def list_shards(session: Session, model: str) -> Document:
     """Fetch the shards of `model`. An empty name selects all models."""
     request = fleet_pb2.ListShardsRequest(model=model)
-    return to_document(session.call("fleet shards", request))
+    return session.fetch("fleet shards", request)
 
 
 def shard_lines(document: Document) -> dict[str, str]:

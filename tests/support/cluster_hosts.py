@@ -15,13 +15,14 @@ from typing import Any
 
 from akv.v1 import cluster_pb2
 from akv.v1.cluster_pb2_grpc import ClusterServiceStub, OperatorServiceStub
-from clustercli.call import CallError, call_cluster
+from clustercli.call import CallError
 from clustercli.output import to_document
 from clustercli.render import cluster as render_cluster
 from clustercli.target import Target
 from controlplane.cluster.etcd.binary import find_etcd
 from tests.support.addresses import LoopbackNet
 from tests.support.cli import Outcome, run_cli
+from tests.support.cluster_calls import call_cluster
 from tests.support.etcd import EtcdMember
 from tests.support.procs import START, Program, mark_logs, python_environment, python_module, wait_until
 

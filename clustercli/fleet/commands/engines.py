@@ -12,8 +12,7 @@ from clustercli.call import EXIT_FAILED
 from clustercli.fleet import progress
 from clustercli.fleet.commands.nodes import Wait, WaitSeconds
 from clustercli.fleet.render import fleet as render_fleet
-from clustercli.output import to_document
-from clustercli.session import READ_SECONDS, WRITE_SECONDS, Session, session_of
+from clustercli.session import WRITE_SECONDS, Session, session_of
 
 # After a `provision` command, a node retries a failed installation and reports the retry within two
 # heartbeats. For this many seconds, a `failed` state may therefore be left over from an earlier attempt.
@@ -47,7 +46,7 @@ def provision(
         raise typer.BadParameter("--nothing cannot be combined with engine names")
     show = not desired and not nothing
     request = fleet_pb2.SetEnginesRequest(engines=desired, show=show, without_cache=without_cache)
-    document = _call(session, request, WRITE_SECONDS)
+    document = session.fetch("fleet provision", request, WRITE_SECONDS)
     progress.warn(document["warnings"])
     failures: list[str] = []
     if wait:
@@ -68,13 +67,9 @@ def _parse_engine(text: str) -> agent_pb2.DesiredEngine:
     return agent_pb2.DesiredEngine(engine=name, version=version, variant=variant)
 
 
-def _call(session: Session, request: fleet_pb2.SetEnginesRequest, seconds: float) -> dict[str, Any]:
-    return to_document(session.call("fleet provision", request, seconds))
-
-
 def _fetch(session: Session) -> dict[str, Any]:
     """Fetch the installation states, adding the set of connected nodes as `connected`."""
-    document = _call(session, fleet_pb2.SetEnginesRequest(show=True), READ_SECONDS)
+    document = session.fetch("fleet provision", fleet_pb2.SetEnginesRequest(show=True))
     request = fleet_pb2.ListNodesRequest()
     response = session.call("fleet nodes", request)
     return {**document, "connected": {node.node_id for node in response.nodes if node.connected}}

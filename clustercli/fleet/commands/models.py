@@ -60,19 +60,14 @@ def models(context: typer.Context) -> None:
     if context.invoked_subcommand is not None:
         return
     session = session_of(context)
-    session.view(to_document(_fetch_models(session, "fleet models", "")), render_fleet.models_table)
+    session.view(session.fetch("fleet models", fleet_pb2.GetModelsRequest()), render_fleet.models_table)
 
 
 def show(context: typer.Context, name: ModelName) -> None:
     """Show a model's replica count and profiles."""
     session = session_of(context)
-    session.view(to_document(_fetch_models(session, "fleet models show", name)), render_fleet.models_table)
-
-
-def _fetch_models(session: Session, action: str, name: str) -> fleet_pb2.GetModelsResponse:
-    request = fleet_pb2.GetModelsRequest(name=name)
-    response: fleet_pb2.GetModelsResponse = session.call(action, request)
-    return response
+    document = session.fetch("fleet models show", fleet_pb2.GetModelsRequest(name=name))
+    session.view(document, render_fleet.models_table)
 
 
 def delete(context: typer.Context, name: ModelName) -> None:
@@ -111,7 +106,8 @@ def start(
     if not name:
         raise typer.BadParameter("the name is empty: name a model of the catalogue", param_hint="NAME")
     if replicas is None:
-        replicas = max(1, _fetch_models(session, "fleet models start", name).models[0].replicas)
+        model = session.call("fleet models start", fleet_pb2.GetModelsRequest(name=name)).models[0]
+        replicas = max(1, model.replicas)
     _scale(session, "fleet models start", name, replicas)
     if wait:
         _wait_running(session, name, replicas, seconds)

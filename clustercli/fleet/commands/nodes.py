@@ -51,22 +51,14 @@ def nodes(context: typer.Context, watch: WatchFlag = False, every: WatchEvery = 
     if context.invoked_subcommand is not None:
         return
     session = session_of(context)
-
-    def fetch() -> dict[str, Any]:
-        request = fleet_pb2.ListNodesRequest()
-        return to_document(session.call("fleet nodes", request))
-
+    fetch = partial(session.fetch, "fleet nodes", fleet_pb2.ListNodesRequest())
     session.present(fetch, render_fleet.nodes_table, Watch(watch, every))
 
 
 def show(context: typer.Context, name: NodeName, watch: WatchFlag = False, every: WatchEvery = 2.0) -> None:
     """Show a node's hardware, shards and events."""
     session = session_of(context)
-
-    def fetch() -> dict[str, Any]:
-        request = fleet_pb2.GetNodeRequest(node_id=name)
-        return to_document(session.call("fleet nodes show", request))
-
+    fetch = partial(session.fetch, "fleet nodes show", fleet_pb2.GetNodeRequest(node_id=name))
     session.present(fetch, render_fleet.node_table, Watch(watch, every))
 
 
@@ -106,7 +98,7 @@ def _size(lines: list[str]) -> int:
 
 
 def _logs(session: Session, request: fleet_pb2.GetLogsRequest) -> dict[str, Any]:
-    return to_document(session.call("fleet nodes logs", request, LOGS_SECONDS))
+    return session.fetch("fleet nodes logs", request, LOGS_SECONDS)
 
 
 def _print_lines(session: Session, document: dict[str, Any], *, follow: bool) -> None:

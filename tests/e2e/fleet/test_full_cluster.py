@@ -21,12 +21,13 @@ from google.protobuf.message import Message
 
 from akv.v1 import fleet_pb2
 from akv.v1.fleet_pb2_grpc import FleetServiceStub
-from clustercli.call import CallError, call_cluster
+from clustercli.call import CallError
 from clustercli.output import to_document
 from clustercli.target import Target
 from tests.support.addresses import LoopbackNet
 from tests.support.agents import write_config
 from tests.support.cli import Outcome, run_cli
+from tests.support.cluster_calls import call_cluster
 from tests.support.cluster_hosts import (
     ClusterHost,
     cli_json,
