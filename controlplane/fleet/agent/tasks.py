@@ -6,6 +6,7 @@ import asyncio
 import os
 import threading
 from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future
 from pathlib import Path
 from typing import TypeVar
 
@@ -22,34 +23,20 @@ def in_thread(read: Callable[[], T]) -> asyncio.Future[T]:
 
     `read` may raise only OSError or ValueError. After any other exception, the future never completes.
     """
-    loop = asyncio.get_running_loop()
-    future: asyncio.Future[T] = loop.create_future()
-    future.add_done_callback(_consume_exception)  # avoids a warning if nothing awaits the future
-
-    def settle(value: T | None, error: BaseException | None) -> None:
-        if future.done():
-            return
-        if error is not None:
-            future.set_exception(error)
-        else:
-            future.set_result(value)  # type: ignore[arg-type]
+    result: Future[T] = Future()
+    result.set_running_or_notify_cancel()  # The thread may then set the result after a cancellation.
 
     def work() -> None:
-        value, error = None, None
         try:
-            value = read()
-        except (OSError, ValueError) as raised:
-            error = raised
-        if not loop.is_closed():
-            loop.call_soon_threadsafe(settle, value, error)
+            result.set_result(read())
+        except (OSError, ValueError) as error:
+            result.set_exception(error)
 
+    future = asyncio.wrap_future(result)
+    # Retrieve the exception, to avoid a warning if nothing awaits the future.
+    future.add_done_callback(lambda _: future.cancelled() or future.exception())
     threading.Thread(target=work, daemon=True, name="discovery").start()
     return future
-
-
-def _consume_exception(future: asyncio.Future[T]) -> None:
-    if not future.cancelled():
-        future.exception()
 
 
 class StepError(Exception):

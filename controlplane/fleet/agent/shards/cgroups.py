@@ -68,7 +68,7 @@ class Cgroups:
             if spec.memory_bytes:
                 log.warning("Shard memory limit is not enforced", shard=spec.shard_id, reason=self.problem)
             return spec
-        path = self._path(self._root, spec)
+        path = self._root / f"shard-{spec.shard_id}"
         try:
             path.mkdir(exist_ok=True)
             limit = str(spec.memory_bytes) if spec.memory_bytes else "max"
@@ -88,6 +88,3 @@ class Cgroups:
         if spec.cgroup:
             with suppress(OSError):
                 Path(spec.cgroup).rmdir()
-
-    def _path(self, root: Path, spec: ShardSpec) -> Path:
-        return root / f"shard-{spec.shard_id}"

@@ -58,8 +58,11 @@ class Forwarder:
         """
         if not leader_api:
             raise Unavailable("no leader is elected: retry in a few seconds, or see clustercli alarms")
-        channel = await self._channel_to(leader_api)
-        stub = fleet_pb2_grpc.FleetServiceStub(channel)
+        if self._channel is None or leader_api != self._target:
+            await self.close()
+            self._channel = self._open_channel(leader_api)
+            self._target = leader_api
+        stub = fleet_pb2_grpc.FleetServiceStub(self._channel)
         forwarded = ((FORWARDED_METADATA, self._host),)
         return await getattr(stub, method)(request, timeout=seconds, metadata=forwarded)
 
@@ -67,12 +70,6 @@ class Forwarder:
         channel, self._channel = self._channel, None
         if channel is not None:
             await channel.close()
-
-    async def _channel_to(self, leader_api: str) -> grpc.aio.Channel:
-        if self._channel is None or leader_api != self._target:
-            await self.close()
-            self._channel, self._target = self._open_channel(leader_api), leader_api
-        return self._channel
 
 
 def _handler(seconds: float, work: Work[Any]) -> Any:

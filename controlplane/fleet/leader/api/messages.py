@@ -9,6 +9,7 @@ from itertools import islice
 from pydantic import TypeAdapter
 
 from akv.v1 import agent_pb2, fleet_pb2
+from controlplane.base.addresses import HostPort
 from controlplane.fleet.catalogue import Assignment, ModelSpec, Placement, Profile
 from controlplane.fleet.leader.inventory.facts import NodeFacts
 from controlplane.fleet.leader.inventory.nodes import Node, NodeState
@@ -216,7 +217,7 @@ def _address(term: LeaderTerm, placement: Placement, status: ShardStatus) -> str
     if status.phase not in {Phase.RUNNING, Phase.DRAINING} or not status.port or node is None:
         return ""
     host = node.facts.register.address if node.facts is not None else ""
-    return f"[{host}]:{status.port}" if ":" in host else f"{host}:{status.port}"
+    return str(HostPort(host, status.port))
 
 
 def _reason(assignment: Assignment, status: ShardStatus, excluded: Collection[str]) -> str:

@@ -21,7 +21,6 @@ from controlplane.fleet.leader.fabric.rails import (
 from controlplane.fleet.leader.fabric.status import list_fabrics
 from controlplane.fleet.leader.fabric.topology import grade_links, port_guids
 from controlplane.fleet.leader.inventory.facts import NodeFacts
-from controlplane.fleet.leader.inventory.nodes import Node
 from controlplane.fleet.leader.store import DesiredEngine
 from controlplane.fleet.leader.term import LeaderTerm
 
@@ -49,10 +48,10 @@ class Operations:
         )
 
     async def get_node(self, node_id: str) -> pb.GetNodeResponse:
-        return messages.node_details(self._term, self._node(node_id))
+        return messages.node_details(self._term, self._term.inventory.require(node_id))
 
     async def get_logs(self, request: pb.GetLogsRequest) -> pb.GetLogsResponse:
-        self._node(request.node_id)
+        self._term.inventory.require(request.node_id)
         response = await self._term.requests.logs(
             request.node_id, request.source, request.lines, request.cursor
         )
@@ -103,7 +102,7 @@ class Operations:
         return pb.DeleteModelResponse()
 
     async def drain_node(self, node_id: str, *, undo: bool) -> pb.DrainNodeResponse:
-        node = self._node(node_id)
+        node = self._term.inventory.require(node_id)
         await self._term.store.put_nodes([replace(node.record, draining=not undo)])
         node.draining = not undo
         self._term.wake.set()
@@ -121,10 +120,7 @@ class Operations:
             self._term.provision_all()
         desired = self._records.engines
         return pb.SetEnginesResponse(
-            engines=[
-                agent_pb2.DesiredEngine(engine=e.engine, version=e.version, variant=e.variant)
-                for e in desired
-            ],
+            engines=[agent_pb2.DesiredEngine(**asdict(engine)) for engine in desired],
             nodes=[
                 pb.NodeProvision(
                     node_id=node_id,
@@ -138,14 +134,14 @@ class Operations:
         )
 
     async def remove_weights(self, request: pb.RemoveNodeWeightsRequest) -> pb.RemoveNodeWeightsResponse:
-        self._node(request.node_id)
+        self._term.inventory.require(request.node_id)
         response = await self._term.requests.remove_weights(request.node_id, list(request.paths))
         return pb.RemoveNodeWeightsResponse(
             removed=response.removed, kept=response.kept, freed_bytes=response.freed_bytes
         )
 
     async def forget_node(self, node_id: str) -> pb.ForgetNodeResponse:
-        self._node(node_id)
+        self._term.inventory.require(node_id)
         if self._term.connections.is_open(node_id):
             raise RequestError(f"node {node_id} is connected: stop its akv-agent first")
         await self._term.store.delete_node(node_id)
@@ -156,7 +152,7 @@ class Operations:
         return pb.ForgetNodeResponse()
 
     async def check_node(self, node_id: str) -> pb.CheckNodeResponse:
-        self._node(node_id)
+        self._term.inventory.require(node_id)
         cards = [
             plan_pb2.CardTarget(
                 serial=card.xdp_serial,
@@ -178,12 +174,6 @@ class Operations:
             await self._term.store.put_model(written)
             self._term.wake.set()
         return pb.ApplyModelResponse(model=messages.model_message(written), changed=changed)
-
-    def _node(self, node_id: str) -> Node:
-        node = self._term.inventory.nodes.get(node_id)
-        if node is None:
-            raise NotFound(f"there is no node {node_id[:80]!r}: see clustercli fleet nodes")
-        return node
 
     def _model(self, name: str) -> ModelSpec:
         spec = self._records.models.get(name)
@@ -311,9 +301,7 @@ class FabricOperations:
         return sides
 
     def _facts(self, node_id: str) -> NodeFacts:
-        node = self._inventory.nodes.get(node_id)
-        if node is None:
-            raise NotFound(f"there is no node {node_id[:80]!r}: see clustercli fleet nodes")
+        node = self._inventory.require(node_id)
         if node.facts is None:
             raise RequestError(f"node {node_id} has not registered yet: see clustercli fleet nodes")
         return node.facts

@@ -11,6 +11,7 @@ from enum import Enum
 from akv.v1 import agent_pb2 as pb
 from controlplane.base.backoff import Clock
 from controlplane.base.logging import get_logger
+from controlplane.base.request_errors import NotFound
 from controlplane.fleet.catalogue import NodeRecord
 from controlplane.fleet.leader.inventory.facts import (
     FactChange,
@@ -154,6 +155,12 @@ class Inventory:
         self._wall = wall
         self._term_start = clock()
         self.nodes: dict[str, Node] = {}
+
+    def require(self, node_id: str) -> Node:
+        """Return a node, or raise NotFound."""
+        if node_id not in self.nodes:
+            raise NotFound(f"there is no node {node_id[:80]!r}: see clustercli fleet nodes")
+        return self.nodes[node_id]
 
     def expect(self, records: Iterable[NodeRecord]) -> None:
         """Load the nodes recorded by earlier leaders."""
