@@ -192,8 +192,3 @@ def classify_error(code: grpc.StatusCode, details: str) -> ErrorPolicy:
     if code is grpc.StatusCode.UNAVAILABLE and details.startswith(_NEVER_SENT):
         return _DEAD
     return _BY_CODE.get(code, _UNMAPPED)
-
-
-def mapped_texts() -> frozenset[str]:
-    """Return the etcd messages that have an explicit policy."""
-    return frozenset(_BY_TEXT)

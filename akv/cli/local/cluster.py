@@ -136,24 +136,18 @@ class LocalCluster:
         return [*gateways, *hosts, *self.cards]
 
     def add_card(
-        self,
-        capacity: int | None = None,
-        *,
-        serial: str | None = None,
-        persistent: bool = False,
-        options: Sequence[str] = (),
+        self, capacity: int | None = None, *, persistent: bool = False, options: Sequence[str] = ()
     ) -> LocalCard:
         """Start a card on the next host, round-robin. `wait_active` waits until the gateways use the card.
 
         Args:
             capacity: Bytes. Defaults to the cluster's `capacity`.
-            serial: Defaults to `L<host>P<position>`, both counted from 0.
             persistent: Back this card with a file, even if the cluster is not `persistent`.
             options: Passed on to `LocalCard`.
         """
         position, host_index = divmod(self._cards_added, max(self._host_count, 1))
         self._cards_added += 1
-        serial = serial or f"L{host_index}P{position}"
+        serial = f"L{host_index}P{position}"
         card = LocalCard(
             serial,
             device=f"xdp{position}",

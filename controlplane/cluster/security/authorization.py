@@ -18,7 +18,6 @@ from typing import Any, NoReturn, Protocol
 import grpc
 from google.protobuf.message import DecodeError
 
-from controlplane.base.backoff import Clock
 from controlplane.base.logging import LogRateLimiter, get_logger, repeat_field
 from controlplane.base.request_errors import (
     HOST_METADATA,
@@ -210,7 +209,6 @@ class Authorizer(grpc.aio.ServerInterceptor):
         host: This host's name, reported in error metadata.
         revoked: Live view of the revoked names.
         secure: If False (insecure-loopback), every call is allowed but still audited.
-        clock: Monotonic clock for log rate limiting.
         stream_seconds: Maximum duration of a stream other than an agent's.
     """
 
@@ -220,14 +218,13 @@ class Authorizer(grpc.aio.ServerInterceptor):
         revoked: RevokedNames,
         *,
         secure: bool,
-        clock: Clock = time.monotonic,
         stream_seconds: float = STREAM_SECONDS,
     ) -> None:
         self._host = host
         self._revoked = revoked
         self._secure = secure
         self._stream_seconds = stream_seconds
-        self._denial_limiter = LogRateLimiter(clock)
+        self._denial_limiter = LogRateLimiter()
         self._quotas: dict[Identity, CallQuota] = {}
         self._calls: set[_Call] = set()
 

@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controlplane.etcd.errors import Action, Refusal, classify_error, mapped_texts
+from controlplane.etcd.errors import _BY_TEXT, Action, Refusal, classify_error
 
 Code = grpc.StatusCode
 
@@ -97,12 +97,12 @@ def test_known_etcd_errors(code: grpc.StatusCode, text: str, action: Action, uns
 
 
 def test_the_table_is_complete() -> None:
-    assert {row[1] for row in TABLE} == mapped_texts()
+    assert {row[1] for row in TABLE} == set(_BY_TEXT)
 
 
 @given(st.sampled_from(Code), st.text())
 def test_unmapped_etcd_texts_are_an_outage(code: grpc.StatusCode, text: str) -> None:
-    if text in mapped_texts():
+    if text in _BY_TEXT:
         return
     policy = classify_error(code, f"etcdserver: {text}")
     assert (policy.action, policy.may_have_happened) == (Action.OUTAGE, True)
