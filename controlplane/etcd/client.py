@@ -11,9 +11,7 @@ import copy
 import random
 import time
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
-from types import TracebackType
-from typing import Protocol, TypeVar
+from typing import Protocol, Self, TypeVar
 
 import grpc
 
@@ -66,15 +64,6 @@ R = TypeVar("R", bound=Response)
 Rpc = Callable[[Endpoint], grpc.aio.UnaryUnaryMultiCallable[Q, R]]
 
 
-@dataclass(slots=True)
-class CallCounts:
-    """Counters of one client since its start."""
-
-    calls: int = 0
-    attempts: int = 0
-    failed_calls: int = 0
-
-
 class _AttemptFailed(Exception):
     """One attempt on one endpoint failed."""
 
@@ -112,7 +101,6 @@ class EtcdClient:
         uniform: Random = random.random,
     ) -> None:
         self.call_seconds = call_seconds
-        self.counts = CallCounts()
         self.cluster_id: int | None = None
         self.clock = clock
         self.uniform = uniform
@@ -120,12 +108,10 @@ class EtcdClient:
         self.pool = EndpointPool(endpoints, credentials, uniform)
         self._dedicated: set[EndpointPool] = set()
 
-    async def __aenter__(self) -> EtcdClient:
+    async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         await self.close()
 
     async def close(self) -> None:
@@ -263,7 +249,6 @@ class EtcdClient:
         at: str | None = None,
     ) -> R:
         """Try the endpoints round-robin, backing off after each permission denial or complete round."""
-        self.counts.calls += 1
         deadline = Deadline(max(total - _DEADLINE_MARGIN, 0.5 * total), self.clock)
         backoff = Backoff(0.03, 0.2, uniform=self.uniform)
         last_error: StoreError = StoreUnavailable(f"etcd gave no answer in {total} s; last: no attempt")
@@ -273,7 +258,7 @@ class EtcdClient:
             for endpoint in [self.pool.get(at)] if at is not None else self.pool.candidates():
                 remaining = deadline.remaining()
                 if remaining < _SHORTEST_ATTEMPT:
-                    raise self._failed(last_error)
+                    raise last_error
                 try:
                     response = await self._attempt(endpoint, rpc, request, min(remaining, attempt_seconds))
                 except _AttemptFailed as failed:
@@ -299,16 +284,14 @@ class EtcdClient:
             KeyError: `address` is not one of the client's endpoints.
         """
         endpoint = self.pool.get(address)
-        self.counts.calls += 1
         try:
             return await self._attempt(endpoint, rpc, request, seconds)
         except _AttemptFailed as failed:
             if failed.policy.action is Action.FATAL:
-                raise self._failed(RequestRefused(failed.policy.refusal, str(failed))) from failed
-            raise self._failed(StoreUnavailable(str(failed))) from failed
+                raise RequestRefused(failed.policy.refusal, str(failed)) from failed
+            raise StoreUnavailable(str(failed)) from failed
 
     async def _attempt(self, endpoint: Endpoint, rpc: Rpc[Q, R], request: Q, seconds: float) -> R:
-        self.counts.attempts += 1
         if endpoint.closed:
             raise _AttemptFailed(endpoint, _ENDPOINT_REMOVED, "endpoint was removed")
         try:
@@ -321,19 +304,15 @@ class EtcdClient:
         self._track_cluster_id(endpoint, response.header)
         return response
 
-    def _failed(self, error: StoreError) -> StoreError:
-        self.counts.failed_calls += 1
-        return error
-
     def _raise_if_final(self, failed: _AttemptFailed, is_write: bool) -> None:
         """Raise if the call must not be retried."""
         policy = failed.policy
         if policy.action is Action.FATAL:
-            raise self._failed(RequestRefused(policy.refusal, str(failed))) from failed
+            raise RequestRefused(policy.refusal, str(failed)) from failed
         if is_write and policy.may_have_happened:
-            raise self._failed(OutcomeUnknown(f"etcd write without an answer: {failed}")) from failed
+            raise OutcomeUnknown(f"etcd write without an answer: {failed}") from failed
         if policy.action is Action.OUTAGE:
-            raise self._failed(StoreUnavailable(str(failed))) from failed
+            raise StoreUnavailable(str(failed)) from failed
 
     def _track_cluster_id(self, endpoint: Endpoint, header: pb.ResponseHeader) -> None:
         if header.cluster_id == 0:  # some maintenance calls answer with an empty header

@@ -10,9 +10,9 @@ from dataclasses import dataclass, field
 import pytest
 
 from controlplane.etcd import kv
-from controlplane.etcd.client import EtcdClient
 from controlplane.etcd.errors import StoreError, StoreUnavailable
 from controlplane.etcd.lease import Lease
+from tests.support.counting_client import CountingClient
 from tests.support.etcd import EtcdCluster, EtcdMember
 from tests.support.waiting import eventually
 
@@ -26,7 +26,7 @@ SLACK_SECONDS = 5.0
 class Load:
     """Background reads and writes, with their results."""
 
-    client: EtcdClient
+    client: CountingClient
     reads: int = 0
     failed: list[str] = field(default_factory=list)
     consecutive_successes: int = 0
@@ -50,7 +50,7 @@ class Load:
 
     async def write(self, endpoints: list[str]) -> None:
         """Create keys continuously."""
-        async with EtcdClient(endpoints) as own:
+        async with CountingClient(endpoints) as own:
             number = 0
             while True:
                 with contextlib.suppress(StoreError):
@@ -94,7 +94,7 @@ async def test_one_member_lost(etcd_cluster: EtcdCluster, role: str, fault: str)
     victim = etcd_cluster.leader() if role == "leader" else etcd_cluster.follower()
     others = [member.endpoint for member in etcd_cluster.members if member is not victim]
     endpoints = [victim.endpoint, *others]  # the victim is the preferred endpoint: the worst case
-    async with EtcdClient(endpoints, call_seconds=CALL_SECONDS[role]) as client:
+    async with CountingClient(endpoints, call_seconds=CALL_SECONDS[role]) as client:
         load = Load(client)
         lease = await Lease.grant(client, 12, seconds=5.0)
         await client.txn([], [kv.put(b"/held", b"x", lease.id)], seconds=5.0)
@@ -122,7 +122,7 @@ def check_deadlines(load: Load, role: str) -> None:
 
 
 async def test_all_members_suspended_and_back(etcd_cluster: EtcdCluster) -> None:
-    async with EtcdClient(etcd_cluster.endpoints) as client:
+    async with CountingClient(etcd_cluster.endpoints) as client:
         load = Load(client)
         async with running(asyncio.create_task(load.read())):
             await load.until(5, "reads succeed at first")

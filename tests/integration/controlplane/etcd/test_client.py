@@ -12,10 +12,10 @@ import pytest
 from akv.etcd import etcd_pb2 as pb
 from controlplane.base.addresses import AddressError
 from controlplane.etcd import kv
-from controlplane.etcd.client import EtcdClient
 from controlplane.etcd.errors import OutcomeUnknown, Refusal, RequestRefused, StoreUnavailable
 from tests.support.addresses import LoopbackNet, free_port
 from tests.support.blackhole import black_hole
+from tests.support.counting_client import CountingClient
 from tests.support.etcd import EtcdCluster
 from tests.support.waiting import eventually
 
@@ -26,7 +26,7 @@ def dead_endpoint(net: LoopbackNet) -> str:
 
 
 async def test_transactions_read_and_write(etcd: EtcdCluster) -> None:
-    async with EtcdClient(etcd.endpoints, call_seconds=5.0) as client:
+    async with CountingClient(etcd.endpoints, call_seconds=5.0) as client:
         assert await client.get(b"/k") is None
         first = await client.txn([kv.absent(b"/k")], [kv.put(b"/k", b"1")])
         assert first.succeeded
@@ -41,7 +41,7 @@ async def test_transactions_read_and_write(etcd: EtcdCluster) -> None:
 
 async def test_endpoints_are_normalised_and_validated(etcd: EtcdCluster) -> None:
     address = etcd.endpoints[0]
-    async with EtcdClient([f"http://{address}/", address], call_seconds=5.0) as client:
+    async with CountingClient([f"http://{address}/", address], call_seconds=5.0) as client:
         assert client.endpoints == (address,)
         assert await client.get(b"/k") is None
         with pytest.raises(ValueError, match="at least one endpoint"):
@@ -52,7 +52,7 @@ async def test_endpoints_are_normalised_and_validated(etcd: EtcdCluster) -> None
 
 
 async def test_calls_skip_a_dead_endpoint(etcd: EtcdCluster, loopback_net: LoopbackNet) -> None:
-    async with EtcdClient([dead_endpoint(loopback_net), *etcd.endpoints], call_seconds=5.0) as client:
+    async with CountingClient([dead_endpoint(loopback_net), *etcd.endpoints], call_seconds=5.0) as client:
         assert (await client.txn([], [kv.put(b"/k", b"1")])).succeeded
         attempts = client.counts.attempts
         for _ in range(20):
@@ -62,7 +62,7 @@ async def test_calls_skip_a_dead_endpoint(etcd: EtcdCluster, loopback_net: Loopb
 
 async def test_silent_endpoint_costs_one_attempt(etcd: EtcdCluster, loopback_net: LoopbackNet) -> None:
     with black_hole(loopback_net.host(1)) as silent:
-        async with EtcdClient([silent, *etcd.endpoints], call_seconds=8.0) as client:
+        async with CountingClient([silent, *etcd.endpoints], call_seconds=8.0) as client:
             await client.get(b"/k")
             assert client.counts.attempts == 2
             await client.get(b"/k")
@@ -71,7 +71,7 @@ async def test_silent_endpoint_costs_one_attempt(etcd: EtcdCluster, loopback_net
 
 async def test_unacknowledged_write_is_not_retried(etcd: EtcdCluster, loopback_net: LoopbackNet) -> None:
     with black_hole(loopback_net.host(1)) as silent:
-        async with EtcdClient([silent, *etcd.endpoints], call_seconds=10.0) as client:
+        async with CountingClient([silent, *etcd.endpoints], call_seconds=10.0) as client:
             # The deadline must come well before gRPC's connect timeout of 1 s, which means "never sent".
             with pytest.raises(OutcomeUnknown, match=silent):
                 await client.txn([], [kv.put(b"/k", b"1")], seconds=0.2)
@@ -82,7 +82,7 @@ async def test_unacknowledged_write_is_not_retried(etcd: EtcdCluster, loopback_n
 
 async def test_outage_fails_at_the_deadline(loopback_net: LoopbackNet) -> None:
     with black_hole(loopback_net.host(1)) as silent:
-        async with EtcdClient([silent, dead_endpoint(loopback_net)], call_seconds=0.3) as client:
+        async with CountingClient([silent, dead_endpoint(loopback_net)], call_seconds=0.3) as client:
             started = client.clock()
             with pytest.raises(StoreUnavailable, match=r"no answer in 0\.3 s"):
                 await client.get(b"/k")
@@ -96,7 +96,7 @@ async def test_recovered_endpoint_leaves_quarantine(
 ) -> None:
     first = etcd_cluster.follower()
     others = [member.endpoint for member in etcd_cluster.members if member is not first]
-    async with EtcdClient([first.endpoint, *others], call_seconds=8.0) as client:
+    async with CountingClient([first.endpoint, *others], call_seconds=8.0) as client:
         first.running.suspend()
         await client.get(b"/k")
         assert client.pool.get(first.endpoint).quarantined
@@ -106,7 +106,7 @@ async def test_recovered_endpoint_leaves_quarantine(
 
 async def test_endpoints_are_replaced_at_run_time(etcd: EtcdCluster, loopback_net: LoopbackNet) -> None:
     with black_hole(loopback_net.host(1)) as silent:
-        async with EtcdClient([silent], call_seconds=10.0) as client:
+        async with CountingClient([silent], call_seconds=10.0) as client:
             waiting = asyncio.create_task(client.get(b"/k"))
             await eventually(lambda: client.counts.attempts >= 1, "a call is under way")
             client.set_endpoints(etcd.endpoints)
@@ -117,7 +117,7 @@ async def test_endpoints_are_replaced_at_run_time(etcd: EtcdCluster, loopback_ne
 
 async def test_pending_call_skips_removed_endpoints(etcd: EtcdCluster, loopback_net: LoopbackNet) -> None:
     with black_hole(loopback_net.host(1)) as silent, black_hole(loopback_net.host(2)) as other:
-        async with EtcdClient([silent, other], call_seconds=5.0) as client:
+        async with CountingClient([silent, other], call_seconds=5.0) as client:
             waiting = asyncio.create_task(client.get(b"/k"))
             await eventually(lambda: client.counts.attempts >= 1, "a call is under way")
             client.set_endpoints(etcd.endpoints)
@@ -126,7 +126,7 @@ async def test_pending_call_skips_removed_endpoints(etcd: EtcdCluster, loopback_
 
 async def test_closing_the_client_fails_pending_calls(loopback_net: LoopbackNet) -> None:
     with black_hole(loopback_net.host(1)) as silent:
-        client = EtcdClient([silent], call_seconds=0.5)
+        client = CountingClient([silent], call_seconds=0.5)
         waiting = asyncio.create_task(client.get(b"/k"))
         await eventually(lambda: client.counts.attempts >= 1, "a call is under way")
         await client.close()
@@ -136,7 +136,7 @@ async def test_closing_the_client_fails_pending_calls(loopback_net: LoopbackNet)
 
 async def test_closed_channel_causes_failover(etcd: EtcdCluster, loopback_net: LoopbackNet) -> None:
     with black_hole(loopback_net.host(1)) as silent:
-        async with EtcdClient([silent, *etcd.endpoints], call_seconds=8.0) as client:
+        async with CountingClient([silent, *etcd.endpoints], call_seconds=8.0) as client:
             waiting = asyncio.create_task(client.get(b"/k", seconds=8.0))
             await eventually(lambda: client.counts.attempts >= 1, "a call is under way")
             await client.pool.get(silent).renew()
@@ -145,7 +145,7 @@ async def test_closed_channel_causes_failover(etcd: EtcdCluster, loopback_net: L
 
 async def test_cancellation_propagates(loopback_net: LoopbackNet) -> None:
     with black_hole(loopback_net.host(1)) as silent:
-        async with EtcdClient([silent]) as client:
+        async with CountingClient([silent]) as client:
             waiting = asyncio.create_task(client.get(b"/k", seconds=8.0))
             await eventually(lambda: client.counts.attempts >= 1, "a call is under way")
             waiting.cancel()
@@ -154,7 +154,7 @@ async def test_cancellation_propagates(loopback_net: LoopbackNet) -> None:
 
 
 async def test_refusals_are_not_retried(etcd: EtcdCluster) -> None:
-    async with EtcdClient(etcd.endpoints, call_seconds=5.0) as client:
+    async with CountingClient(etcd.endpoints, call_seconds=5.0) as client:
         with pytest.raises(RequestRefused, match="duplicate key") as caught:
             await client.txn([], [kv.put(b"/k", b"1"), kv.put(b"/k", b"2")])
         assert caught.value.refusal is Refusal.OTHER
@@ -189,10 +189,10 @@ async def denying(host: str) -> AsyncIterator[str]:
 async def test_denial_is_final_after_five_attempts(etcd: EtcdCluster, loopback_net: LoopbackNet) -> None:
     async with AsyncExitStack() as stack:
         deniers = [await stack.enter_async_context(denying(loopback_net.host(4))) for _ in range(5)]
-        async with EtcdClient([deniers[0], *etcd.endpoints], call_seconds=5.0) as client:
+        async with CountingClient([deniers[0], *etcd.endpoints], call_seconds=5.0) as client:
             assert await client.get(b"/nothing") is None
             assert client.counts.attempts >= 2
-        async with EtcdClient(deniers, call_seconds=30.0) as client:
+        async with CountingClient(deniers, call_seconds=30.0) as client:
             began = time.monotonic()
             with pytest.raises(RequestRefused) as caught:
                 await client.get(b"/nothing")
@@ -211,7 +211,7 @@ async def test_each_denial_backs_off_once(loopback_net: LoopbackNet, members: in
 
     async with AsyncExitStack() as stack:
         deniers = [await stack.enter_async_context(denying(loopback_net.host(4))) for _ in range(members)]
-        async with EtcdClient(deniers, call_seconds=30.0, uniform=uniform) as client:
+        async with CountingClient(deniers, call_seconds=30.0, uniform=uniform) as client:
             with pytest.raises(RequestRefused):
                 await client.get(b"/nothing")
             assert client.counts.attempts == 5
@@ -227,5 +227,5 @@ async def test_non_etcd_server_is_skipped(etcd: EtcdCluster, loopback_net: Loopb
     server = await asyncio.start_server(garbage, host, 0)
     async with server:
         port = server.sockets[0].getsockname()[1]
-        async with EtcdClient([f"{host}:{port}", *etcd.endpoints], call_seconds=5.0) as client:
+        async with CountingClient([f"{host}:{port}", *etcd.endpoints], call_seconds=5.0) as client:
             assert await client.get(b"/k") is None

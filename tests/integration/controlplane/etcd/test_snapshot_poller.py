@@ -10,12 +10,12 @@ from uuid import uuid4
 import pytest
 
 from controlplane.etcd import schema
-from controlplane.etcd.client import EtcdClient
 from controlplane.etcd.errors import StoreUnavailable
 from controlplane.etcd.membership import compact
 from controlplane.etcd.snapshot import SnapshotPoller, read_snapshot
 from controlplane.model.cards import Health
 from tests.support.cluster_records import ClusterRecords
+from tests.support.counting_client import CountingClient
 from tests.support.etcd import EtcdCluster, EtcdMember, run_etcd
 
 
@@ -27,12 +27,12 @@ def create_records(member: EtcdMember, uuid: str | None = None, serial: str = "L
 
 
 @pytest.fixture
-async def client(etcd: EtcdCluster) -> AsyncIterator[EtcdClient]:
-    async with EtcdClient(etcd.endpoints, call_seconds=15.0) as client:
+async def client(etcd: EtcdCluster) -> AsyncIterator[CountingClient]:
+    async with CountingClient(etcd.endpoints, call_seconds=15.0) as client:
         yield client
 
 
-async def test_idle_poll_is_one_call_without_the_records(etcd: EtcdCluster, client: EtcdClient) -> None:
+async def test_idle_poll_is_one_call_without_the_records(etcd: EtcdCluster, client: CountingClient) -> None:
     create_records(etcd.members[0])
     poller = SnapshotPoller(client)
     first, calls = await poller.poll(), client.counts.calls
@@ -42,7 +42,7 @@ async def test_idle_poll_is_one_call_without_the_records(etcd: EtcdCluster, clie
 
 @pytest.mark.parametrize("has_cards", [True, False])
 async def test_other_writes_and_compaction_cause_no_read(
-    etcd: EtcdCluster, client: EtcdClient, has_cards: bool
+    etcd: EtcdCluster, client: CountingClient, has_cards: bool
 ) -> None:
     records = create_records(etcd.members[0])
     if not has_cards:
@@ -61,7 +61,7 @@ async def test_other_writes_and_compaction_cause_no_read(
     assert client.counts.calls == calls + 1
 
 
-async def test_every_change_is_found_without_a_watch(etcd: EtcdCluster, client: EtcdClient) -> None:
+async def test_every_change_is_found_without_a_watch(etcd: EtcdCluster, client: CountingClient) -> None:
     records = create_records(etcd.members[0])
     card = records.cards["L0P0"]
 
@@ -83,7 +83,7 @@ async def test_every_change_is_found_without_a_watch(etcd: EtcdCluster, client: 
         assert await poller.poll() == await read_snapshot(client)
 
 
-async def test_known_change_is_read_in_one_call(etcd: EtcdCluster, client: EtcdClient) -> None:
+async def test_known_change_is_read_in_one_call(etcd: EtcdCluster, client: CountingClient) -> None:
     records = create_records(etcd.members[0])
     poller = SnapshotPoller(client)
     first, calls = await poller.poll(), client.counts.calls
@@ -100,7 +100,7 @@ async def test_replaced_data_is_not_confirmed(tmp_path: Path, replacement: str) 
         records = create_records(member)
         if replacement == "older revision":
             records.put(b"/akv/leader", b"x")
-        async with EtcdClient(cluster.endpoints, call_seconds=15.0) as client:
+        async with CountingClient(cluster.endpoints, call_seconds=15.0) as client:
             poller = SnapshotPoller(client)
             first = await poller.poll()
             if replacement == "other etcd":
@@ -121,7 +121,7 @@ async def test_member_without_quorum_confirms_nothing(etcd_cluster: EtcdCluster,
     """The Raft leader is the worst case: at first it does not know that it is alone."""
     leader = etcd_cluster.leader()
     create_records(leader)
-    async with EtcdClient([leader.endpoint], call_seconds=15.0) as client:
+    async with CountingClient([leader.endpoint], call_seconds=15.0) as client:
         poller = SnapshotPoller(client)
         await poller.poll()
         for member in etcd_cluster.members:

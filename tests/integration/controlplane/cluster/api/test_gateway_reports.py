@@ -19,13 +19,13 @@ from controlplane.cluster.api import gateway_reports
 from controlplane.cluster.api.cache_service import CacheServicer
 from controlplane.cluster.api.gateway_reports import GatewayReports
 from controlplane.cluster.api.namespaces import NamespaceAdmin
-from controlplane.etcd.client import EtcdClient
 from controlplane.etcd.election import ElectionState, campaign
 from controlplane.etcd.lease import Lease
 from controlplane.etcd.snapshot import read_snapshot
 from controlplane.model.generations import next_generation
 from controlplane.model.namespaces import REPORT_WARMUP_SECONDS
 from tests.support.cluster_records import ClusterRecords
+from tests.support.counting_client import CountingClient
 from tests.support.etcd import EtcdCluster
 
 SECONDS = 30.0
@@ -36,7 +36,7 @@ class Host:
     """One host's CacheService. `skew` advances its clock."""
 
     def __init__(self, etcd: EtcdCluster) -> None:
-        self.client = EtcdClient(etcd.endpoints, call_seconds=SECONDS)
+        self.client = CountingClient(etcd.endpoints, call_seconds=SECONDS)
         self.election = ElectionState()
         self.skew = 0.0
         self.events: list[tuple[str, ...]] = []
