@@ -41,7 +41,6 @@ from controlplane.cluster.monitoring.scrape_config import ScrapeConfigWriter
 from controlplane.cluster.security.host_credentials import HostCredentials
 from controlplane.cluster.security.issuer import Issuer
 from controlplane.cluster.settings import ClusterSettings
-from controlplane.etcd.codec import RecordError
 from controlplane.etcd.election import Leadership, LeadershipLost, campaign
 from controlplane.etcd.errors import StoreError
 from controlplane.etcd.host_reports import HostReport, write_report
@@ -59,15 +58,7 @@ LEASE_SECONDS = 5
 _DEFRAGMENT_AT_START = {"experimental-bootstrap-defrag-threshold-megabytes": "1"}
 
 # The failures that `decide` handles. Any other exception is a bug.
-ACTION_ERRORS = (
-    StoreError,
-    RecordError,
-    RequestError,
-    CredentialsError,
-    EtcdBinaryError,
-    EtcdRunnerError,
-    OSError,
-)
+ACTION_ERRORS = (StoreError, RequestError, CredentialsError, EtcdBinaryError, EtcdRunnerError, OSError)
 
 log = get_logger("executor")
 

@@ -14,7 +14,6 @@ class FakeKubernetes(KubernetesApi):
     """Holds `objects` by path, such as `secrets/NAME`. While `error` is set, every call raises it."""
 
     def __init__(self) -> None:
-        super().__init__()
         self.objects: dict[str, Any] = {}
         self.error: KubernetesError | None = None
         self._versions = itertools.count(1)

@@ -14,6 +14,7 @@ from typing import Any
 
 from controlplane.base.addresses import HostPort
 
+# Contains `token`, `ca.crt` and `namespace`. Each call rereads these files, because the kubelet rotates them.
 SERVICE_ACCOUNT_DIR = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 CALL_SECONDS = 5.0
 # Kubernetes limits an object to about 1 MiB.
@@ -37,19 +38,7 @@ class Secret:
 
 
 class KubernetesApi:
-    """Calls the API server. Each call takes at most `CALL_SECONDS`, and is not retried.
-
-    Args:
-        environment: Variables with the API server's address, which the kubelet sets in every container.
-        directory: Contains `token`, `ca.crt` and `namespace`. Each call rereads these files, because the
-            kubelet rotates them.
-    """
-
-    def __init__(
-        self, environment: Mapping[str, str] = os.environ, directory: Path = SERVICE_ACCOUNT_DIR
-    ) -> None:
-        self._environment = environment
-        self._directory = directory
+    """Calls the API server. Each call takes at most `CALL_SECONDS`, and is not retried."""
 
     async def read_secret(self, name: str, namespace: str | None = None) -> Secret:
         """Read a Secret that the Helm chart created. `namespace` defaults to the pod's Kubernetes namespace.
@@ -117,17 +106,16 @@ class KubernetesApi:
         import aiohttp  # noqa: PLC0415 - saves memory and startup time outside Kubernetes
 
         try:
-            environment = self._environment
-            server = HostPort(
-                environment["KUBERNETES_SERVICE_HOST"], int(environment["KUBERNETES_SERVICE_PORT"])
-            )
-            token = (self._directory / "token").read_text().strip()
-            namespace = namespace or (self._directory / "namespace").read_text().strip()
-            context = ssl.create_default_context(cafile=self._directory / "ca.crt")
+            # The kubelet sets these variables in every container.
+            host = os.environ["KUBERNETES_SERVICE_HOST"]
+            server = HostPort(host, int(os.environ["KUBERNETES_SERVICE_PORT"]))
+            token = (SERVICE_ACCOUNT_DIR / "token").read_text().strip()
+            namespace = namespace or (SERVICE_ACCOUNT_DIR / "namespace").read_text().strip()
+            context = ssl.create_default_context(cafile=SERVICE_ACCOUNT_DIR / "ca.crt")
         except (KeyError, OSError) as error:
             raise KubernetesError(
                 f"no access to the Kubernetes API ({error!r}): run in a pod, with the service account's "
-                f"token at {self._directory}"
+                f"token at {SERVICE_ACCOUNT_DIR}"
             ) from error
         url = f"{server.url('https')}/{group}/namespaces/{namespace}/{path}"
         headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/merge-patch+json"}

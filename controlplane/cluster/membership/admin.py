@@ -39,7 +39,6 @@ from controlplane.cluster.settings import HOST_NAME
 from controlplane.etcd import pki_records
 from controlplane.etcd.client import EtcdClient
 from controlplane.etcd.cluster_records import disable_host, forget_card, update_host
-from controlplane.etcd.codec import RecordError
 from controlplane.etcd.errors import OutcomeUnknown, StoreError, StoreUnavailable
 from controlplane.etcd.host_reports import read_reports
 from controlplane.etcd.membership import Member, list_members
@@ -93,7 +92,7 @@ class HostsAdmin:
         membership = require_cluster(self._local.membership)
         try:
             return await self._join(membership, request)
-        except (StoreError, RecordError) as error:
+        except StoreError as error:
             raise Unavailable(f"{request.host} cannot join now: etcd: {error}") from error
 
     async def remove_node(
@@ -239,7 +238,7 @@ class HostsAdmin:
                     raise Unavailable(
                         f"cannot remove {host}: etcd: {error}; without a quorum, {NO_QUORUM_REMEDY}"
                     ) from error
-            except (StoreError, RecordError) as error:
+            except StoreError as error:
                 raise Unavailable(f"cannot remove {host}: etcd: {error}") from error
             await asyncio.sleep(POLL_SECONDS)
 
