@@ -8,9 +8,9 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from akv.v1.cluster_pb2 import HostCheck
 from controlplane.base.trusted_paths import user_name
 from controlplane.fleet.agent.shards.cgroups import Cgroups
+from controlplane.health.findings import Finding, warning
 
 _GPU_DEVICES = ("nvidiactl", "nvidia-uvm", "nvidia[0-9]*", "kfd", "dri/renderD*")
 _READ_WRITE = os.R_OK | os.W_OK
@@ -34,12 +34,9 @@ class AccessChecks:
     installs_perftest: bool
     dev: Path = Path("/dev")
 
-    def run(self) -> list[HostCheck]:
+    def run(self) -> list[Finding]:
         """Return a warning for each permission that this process is missing. The checks may block."""
-        return [
-            HostCheck(name=name, result="warning", text=text, remedy=remedy)
-            for name, text, remedy in self._problems(user_name(os.geteuid()))
-        ]
+        return [warning(*problem) for problem in self._problems(user_name(os.geteuid()))]
 
     def _problems(self, user: str) -> Iterator[tuple[str, str, str]]:
         if device := self._closed_device(*_GPU_DEVICES):

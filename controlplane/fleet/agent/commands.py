@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
 from akv.v1 import agent_pb2
+from akv.v1.cluster_pb2 import HostCheck
 from controlplane.base.logging import get_logger
 from controlplane.base.tasks import cancel_and_wait
 from controlplane.fleet.agent.doctor import NodeDoctor
@@ -160,7 +162,7 @@ class CommandDispatcher:
         self._send(agent_pb2.AgentMessage(fabric_test_response=response))
 
     async def _check(self, request: agent_pb2.DoctorRequest) -> None:
-        checks = await self._doctor.check(request.cards)
+        checks = [HostCheck(**asdict(finding)) for finding in await self._doctor.check(request.cards)]
         response = agent_pb2.DoctorResponse(request_id=request.request_id, checks=checks)
         self._send(agent_pb2.AgentMessage(doctor_response=response))
 
