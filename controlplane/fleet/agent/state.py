@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-import errno
 import os
 import time
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Self
 
-from controlplane.base.disk_errors import is_disk_error, write_failure
+from controlplane.base.disk_errors import is_disk_error, is_full, write_failure
 from controlplane.base.files import ForeignDataError, claim_directory, try_lock
 from controlplane.base.logging import get_logger
 from controlplane.fleet.agent.files import DocumentError, read_document, write_document
 
 LOCK, FILE = "agent.lock", "incarnation.json"
-_DISK_FULL = {errno.ENOSPC, errno.EDQUOT}
 
 log = get_logger("agent")
 
@@ -101,7 +99,7 @@ class AgentState:
         try:
             write_document(path, _Incarnation(incarnation))
         except OSError as error:
-            if error.errno not in _DISK_FULL or now <= last:
+            if not is_full(error) or now <= last:
                 raise StateError(write_failure(path, error)) from error
             log.warning(
                 "Cannot write the incarnation file; using the clock", path=str(path), error=error.strerror

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import errno
 import hashlib
 import os
 import re
@@ -17,6 +16,7 @@ import aiohttp
 
 from controlplane.base.addresses import is_loopback
 from controlplane.base.backoff import Backoff
+from controlplane.base.disk_errors import is_full
 from controlplane.base.files import replace_durably
 from controlplane.fleet.agent.weights.roots import PRIVATE_PREFIX
 
@@ -26,7 +26,6 @@ READ_SECONDS = 60.0
 _BLOCK = 1 << 20
 _DIGEST = re.compile(r"sha256=([0-9a-f]{64})", re.ASCII)
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,127}", re.ASCII)
-_NO_SPACE = {errno.ENOSPC, errno.EDQUOT}
 _PARTIAL_CONTENT, _OK, _RANGE_NOT_SATISFIABLE = 206, 200, 416
 
 
@@ -93,7 +92,7 @@ async def fetch(source: Source, progress: Callable[[int, int], None]) -> None:
             await asyncio.sleep(backoff.next())
         await asyncio.to_thread(_finish, source)
     except OSError as error:
-        if error.errno in _NO_SPACE:  # do not leave the disk full
+        if is_full(error):  # do not leave the disk full
             source.partial.unlink(missing_ok=True)
         raise FetchError(f"{source.path}: {error.strerror or error}") from error
     except aiohttp.ClientError as error:
