@@ -10,7 +10,7 @@ import pytest
 import pytest_asyncio
 
 from akv.etcd import etcd_pb2 as etcd_pb
-from controlplane.etcd import kv, schema
+from controlplane.etcd import kv, schema, writes
 from controlplane.etcd.client import EtcdClient
 from controlplane.etcd.election import Leadership, LeadershipLost, campaign
 from controlplane.etcd.errors import OutcomeUnknown
@@ -170,7 +170,7 @@ async def test_unknown_write_outcome_is_resolved_by_reading(
             await real(client, fence, compare, success)
         raise OutcomeUnknown("lost")
 
-    monkeypatch.setattr(fleet_store, "fenced_txn", lossy)
+    monkeypatch.setattr(writes, "fenced_txn", lossy)
     await store.put_model(MODEL)
     assert tries == (1 if happened else 2)
     pair = await client.get(schema.fleet_key("models", "m"))
@@ -194,7 +194,7 @@ async def test_delayed_write_cannot_overwrite_newer_value(
             raise OutcomeUnknown("still on its way")
         return await real(*arguments)
 
-    monkeypatch.setattr(fleet_store, "fenced_txn", delayed)
+    monkeypatch.setattr(writes, "fenced_txn", delayed)
     await store.put_model(MODEL)
     newer = ModelSpec("m", 9, (PROFILE,), 5)
     await store.put_model(newer)
