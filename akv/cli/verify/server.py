@@ -17,7 +17,6 @@ from pydantic import ValidationError
 from akv.cli.verify.apis import Api, ModelList, SglangApi, VerificationRequest, VllmApi
 from akv.cli.verify.evidence import EngineKind, Replica, Run
 from akv.cli.verify.prompts import OUTPUT_TOKENS
-from controlplane.base.http_connector import read_body
 
 API_KEY_VARIABLES = ("VLLM_API_KEY", "SGLANG_API_KEY")
 _KEY_VARIABLES = " or ".join(API_KEY_VARIABLES)
@@ -146,9 +145,12 @@ class Server:
             raise RequestError(f"{self.name} answered {path} in an unknown format; {fix}") from error
 
     async def _read(self, response: aiohttp.ClientResponse) -> bytes:
-        if (body := await read_body(response, _MAX_RESPONSE_BYTES)) is None:
-            raise RequestError(f"{self.name} sent an oversized response; check its URL")
-        return body
+        body = bytearray()
+        async for data in response.content.iter_any():
+            body += data
+            if len(body) > _MAX_RESPONSE_BYTES:
+                raise RequestError(f"{self.name} sent an oversized response; check its URL")
+        return bytes(body)
 
     def _quote(self, text: str) -> str:
         for secret in filter(None, (self._api_key, urlsplit(self._url).hostname)):
