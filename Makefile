@@ -184,6 +184,8 @@ test-systems: ## The demo and tests without root, compiler or dpkg, and on Debia
 	@tools/check-system debian11 demo test demo-vllm
 	@tools/check-system debian13 demo
 
+# The hosts under test have only the distribution's Python, so the clone's build must be for that Python.
+test-systemd test-k8s: export AKV_PYTHON ?= /usr/bin/python3
 test-systemd: dist-host ## Install, restart and upgrade one server and a cluster under real systemd, as root
 	@tools/setup k8s
 	@tools/sandbox --host-network tests/k8s/build-images systemd
