@@ -14,11 +14,13 @@ from controlplane.model.cards import CardRecord
 from controlplane.model.nvme import CardPath
 
 CheckState = Literal["checked", "unchecked", "mismatch", "duplicate"]
+# Prefix of a check's text if a verified card has stopped answering at all of its addresses.
+NO_ANSWER = "the card has stopped answering its host"
 
 
 @dataclass(frozen=True, slots=True)
 class IdentifyResult:
-    """Identify data from one address, or the error if the command failed."""
+    """Identify data from one address, and the error if the latest command failed."""
 
     serial: str = ""
     multi_controller: bool = False
@@ -63,6 +65,9 @@ def verify_serial(record: CardRecord, results: Mapping[CardPath, IdentifyResult]
             _check(record, "mismatch", _mismatch_message(record, other, confirmed)), confirmed
         )
     if any(result.serial for result in results.values()):
+        if all(result.error for result in results.values()):
+            text = f"{NO_ANSWER}: {results[min(results)].error}"
+            return SerialVerdict(_check(record, "unchecked", text), usable)
         return SerialVerdict(_check(record, "checked", ""), usable)
     return SerialVerdict(_check(record, "unchecked", _unchecked_message(record, results)), usable)
 

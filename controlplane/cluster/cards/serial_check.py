@@ -1,7 +1,8 @@
 """Verify card serials with NVMe Identify, in the background.
 
-A verified card is checked again only after it stops or its NQN or addresses change. Failed checks and
-mismatches are retried with backoff.
+A verified card keeps its identity until it stops or its NQN or addresses change. Later checks only record
+whether it still answers, because the card CLI lists a hung card as running. Failed checks and mismatches are
+retried with backoff.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Iterable
+from dataclasses import replace
 from typing import Protocol
 
 from controlplane.base.backoff import Backoff, Clock
@@ -19,6 +21,7 @@ from controlplane.model.cards import CardRecord
 from controlplane.model.nvme import CardPath
 
 MIN_BACKOFF, MAX_BACKOFF = 5.0, 60.0
+LIVENESS_SECONDS = 10.0
 MAX_CONCURRENT_CHECKS = 4
 
 # NQN and paths. The device name is left out because renaming a device needs no new check.
@@ -60,8 +63,8 @@ class SerialChecker:
         now = self._clock()
         for key, serial in running.items():
             state = self._states.setdefault(key, _CheckState(now))
-            if state.task is None and now >= state.next_at and not _is_verified(state, serial):
-                state.task = asyncio.create_task(self._check(key, state), name="card-check")
+            if state.task is None and now >= state.next_at:
+                state.task = asyncio.create_task(self._check(key, state, serial), name="card-check")
 
     async def wait_pending(self, seconds: float) -> None:
         """Wait up to `seconds` for running checks. Most cards respond immediately."""
@@ -89,13 +92,18 @@ class SerialChecker:
         self._states.clear()
         await cancel_and_wait(*tasks)
 
-    async def _check(self, key: Key, state: _CheckState) -> None:
+    async def _check(self, key: Key, state: _CheckState, serial: str) -> None:
         nqn, paths = key
         try:
             for path in paths:
-                state.results[path] = await self._identify(path, nqn)
+                result = await self._identify(path, nqn)
+                known = state.results.get(path)
+                if known is not None and known.serial == serial:
+                    result = replace(known, error=result.error)
+                state.results[path] = result
         finally:
-            state.next_at = self._clock() + state.backoff.next()
+            has_answered = any(result.serial == serial for result in state.results.values())
+            state.next_at = self._clock() + (LIVENESS_SECONDS if has_answered else state.backoff.next())
             state.task = None
 
     async def _identify(self, path: CardPath, nqn: str) -> IdentifyResult:
@@ -109,8 +117,3 @@ class SerialChecker:
 
 def _key(record: CardRecord) -> Key:
     return record.nqn, record.paths
-
-
-def _is_verified(state: _CheckState, serial: str) -> bool:
-    """Return True if every checked path reported `serial`."""
-    return bool(state.results) and all(result.serial == serial for result in state.results.values())

@@ -15,6 +15,7 @@ from controlplane.cluster.events import EventSink
 from controlplane.cluster.health import damping
 from controlplane.cluster.health.damping import DampedHealth
 from controlplane.cluster.health.verdict import (
+    Verdict,
     evaluate_health,
     find_loss,
     last_known_verdict,
@@ -24,9 +25,11 @@ from controlplane.cluster.health.verdict import (
 )
 from controlplane.cluster.monitoring.metric_sources import HostEndpoints, MetricSource, MetricsSnapshot
 from controlplane.etcd.client import EtcdClient
+from controlplane.etcd.cluster_records import read_checks
 from controlplane.etcd.election import Leadership
 from controlplane.etcd.writes import delete_health, write_health
 from controlplane.model.alarms import Alarm
+from controlplane.model.card_check import NO_ANSWER, CardCheck
 from controlplane.model.cards import CardRecord, ClusterSnapshot, Health, HealthRecord
 
 # (host, device, serial). A replacement card under the same device name starts with no history.
@@ -55,6 +58,7 @@ class HealthInput:
         warming_up: The leader is new and may write only healthy verdicts.
         unreadable: (host, device) pairs with a corrupt card record. Their health records are not deleted.
         pinging: Hosts expected to run a ping exporter.
+        checks: The results of the hosts' Identify commands to their own cards.
     """
 
     cards: tuple[CardRecord, ...]
@@ -64,6 +68,7 @@ class HealthInput:
     warming_up: bool = False
     unreadable: frozenset[tuple[str, str]] = frozenset()
     pinging: frozenset[str] = frozenset()
+    checks: tuple[CardCheck, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,6 +126,11 @@ def _evaluate_card(
     verdict = require_reachable_after_loss(
         verdict, last_known, loss, measured=bool(inputs.pinging - {card.host})
     )
+    for check in inputs.checks:
+        is_own = (check.host, check.xdp_serial) == (card.host, card.xdp_serial)
+        # The card is not sick, because the fault may be in the host's probe, and gateways detect a hung card.
+        if is_own and check.text.startswith(NO_ANSWER) and verdict.health is Health.HEALTHY:
+            verdict = Verdict(Health.UNKNOWN, check.text, NO_ANSWER)
     if previous_state is None:
         return damping.first(verdict, stored_verdict(card, stored), last_known), loss.note
     return damping.step(previous_state, verdict), loss.note
@@ -195,7 +205,7 @@ class HealthUpdater:
             warming_up: The leader is new, and may write only healthy verdicts.
 
         Raises:
-            StoreError: A write failed, or the leadership was lost.
+            StoreError: A read or a write failed, or the leadership was lost.
         """
         if leadership.term != self._term:
             self._term, self._state, self._alarms, self._alerts = leadership.term, {}, {}, AlertTracker()
@@ -209,6 +219,7 @@ class HealthUpdater:
             warming_up=warming_up,
             unreadable=frozenset((r.host, r.name) for r in snapshot.unreadable if r.kind == "card"),
             pinging=frozenset(host for host, endpoints in hosts.items() if endpoints.ping),
+            checks=await read_checks(client),
         )
         plan = plan_health(inputs, self._state)
         self._report_alerts(plan, metrics, witness_hosts(snapshot))

@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 
-from controlplane.cluster.cards.serial_check import MAX_BACKOFF, SerialChecker
+from controlplane.cluster.cards.serial_check import LIVENESS_SECONDS, MAX_BACKOFF, SerialChecker
 from controlplane.health.identify import IdentifyError, SubsystemIdentity
+from controlplane.model.card_check import NO_ANSWER, verify_serial
 from controlplane.model.cards import CardRecord
 from controlplane.model.nvme import CardPath
 from tests.support.manual_clock import ManualClock
@@ -37,12 +38,12 @@ async def schedule(checker: SerialChecker, *cards: CardRecord) -> None:
     await checker.wait_pending(10.0)
 
 
-async def test_verified_card_is_not_rechecked_until_it_changes() -> None:
+async def test_verified_card_is_not_rechecked_at_once_unless_it_changes() -> None:
     cards, clock = FakeIdentifier(), ManualClock(100.0)
     checker = SerialChecker(cards, clock)
     for _ in range(5):
         await schedule(checker, CARD)
-        clock.now += 1000
+        clock.now += LIVENESS_SECONDS / 10
     assert cards.calls == 1
     assert checker.results(CARD)[ONE].serial == "L0P0"
     await schedule(checker, replace(CARD, device="xdp7"))
@@ -53,6 +54,18 @@ async def test_verified_card_is_not_rechecked_until_it_changes() -> None:
     assert checker.results(CARD) == {}
     await schedule(checker, CARD)
     assert cards.calls == 3, "a restarted card may be a different one"
+
+
+async def test_verified_card_keeps_its_identity_and_paths_while_it_does_not_answer() -> None:
+    cards, clock = FakeIdentifier(), ManualClock(100.0)
+    checker = SerialChecker(cards, clock)
+    for serial, state in (("L0P0", "checked"), ("", "unchecked"), ("OTHER", "checked"), ("L0P0", "checked")):
+        cards.serials["nqn.x"] = serial
+        await schedule(checker, CARD)
+        verdict = verify_serial(CARD, checker.results(CARD))
+        assert (verdict.check.state, verdict.usable) == (state, CARD.paths)
+        assert verdict.check.text.startswith(NO_ANSWER) == (state == "unchecked")
+        clock.now += LIVENESS_SECONDS
 
 
 async def test_unresponsive_card_is_retried_with_backoff() -> None:

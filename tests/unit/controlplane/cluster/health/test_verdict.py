@@ -13,6 +13,7 @@ from controlplane.cluster.health.verdict import Verdict, evaluate_health, next_r
 from controlplane.cluster.monitoring.metric_sources import HostSample, MetricsSnapshot, PathLoss
 from controlplane.cluster.status.alarms import card_alarms
 from controlplane.model.alarms import LOSS
+from controlplane.model.card_check import NO_ANSWER, CardCheck
 from controlplane.model.cards import (
     CardRecord,
     ClusterConfig,
@@ -59,13 +60,16 @@ class Term:
         self.now = 0.0
         self.plan = HealthPlan((), ())
         self.writes = 0
+        self.checks: tuple[CardCheck, ...] = ()
         self._pinging = frozenset(pinging)
 
     def cycle(self, sample: HostSample, loss: tuple[PathLoss, ...] = (), warm: bool = False) -> Health | None:
         self.now += 1
         written = (self.record,) if self.record is not None else ()
         metrics = MetricsSnapshot({CARD.host: sample}, loss)
-        inputs = HealthInput((CARD,), written, metrics, self.now, warm, pinging=self._pinging)
+        inputs = HealthInput(
+            (CARD,), written, metrics, self.now, warm, pinging=self._pinging, checks=self.checks
+        )
         self.plan = plan_health(inputs, self.plan.state)
         if self.plan.put:
             self.record = self.plan.put[0]
@@ -78,6 +82,18 @@ def test_verdicts() -> None:
     assert evaluate_health(CARD, DOWN).health is Health.SICK
     for unclear in (UNREACHABLE, EMPTY, ODD, OTHER):
         assert evaluate_health(CARD, unclear).health is Health.UNKNOWN
+
+
+def test_card_that_stops_answering_its_host_is_unknown_unless_it_is_sick() -> None:
+    term = Term()
+    check = CardCheck(CARD.host, CARD.device, CARD.xdp_serial, CARD.nqn, "unchecked", "serial not verified")
+    term.checks = (check,)
+    assert [term.cycle(UP) for _ in range(3)] == [Health.HEALTHY] * 3
+    term.checks = (replace(check, text=f"{NO_ANSWER}: timeout"),)
+    assert [term.cycle(UP) for _ in range(2)] == [Health.HEALTHY, Health.UNKNOWN]
+    assert term.record is not None
+    assert term.record.last_known is Health.HEALTHY
+    assert term.cycle(DOWN) is Health.SICK
 
 
 def test_since_moves_with_the_health_only_and_last_known_survives_unknown() -> None:
