@@ -34,6 +34,7 @@ from clustercli.render.status import banner
 from clustercli.target import Target
 
 READ_SECONDS = 10.0
+CHECK_SECONDS = 90.0
 WRITE_SECONDS = 120.0
 PIPE_COLUMNS = 240
 

@@ -36,9 +36,12 @@ def register(app: typer.Typer) -> None:
 
 def dashboard(context: typer.Context, port: Port = None) -> None:
     """Serve a read-only live view of the cluster on loopback, and print its secret URL."""
+    serve_dashboard(DashboardState(session_of(context), "akv run"), port)
+
+
+def serve_dashboard(state: DashboardState, port: int | None) -> None:
     from clustercli.dashboard.server import serve  # noqa: PLC0415 - a top-level import slows every command
 
-    state = DashboardState(session_of(context))
     for candidate in (_PREFERRED_PORT, 0) if port is None else (port,):
         try:
             asyncio.run(serve(state, HostPort(LOOPBACK, candidate), _announce))

@@ -14,9 +14,8 @@ from clustercli.call import EXIT_FAILED, CallError
 from clustercli.output import escape_controls, to_document
 from clustercli.render import cluster as render_cluster
 from clustercli.render.status import alarms_table
-from clustercli.session import READ_SECONDS, Output, Session, session_of
+from clustercli.session import CHECK_SECONDS, READ_SECONDS, Output, Session, session_of
 
-CHECK_SECONDS = 90.0
 # Long-poll duration of `events --follow`.
 FOLLOW_SECONDS = 15.0
 RETRY_SECONDS = 2.0

@@ -1,4 +1,4 @@
-"""Fetches the dashboard's data from the cluster, only while a browser is polling.
+"""Fetches the dashboard's data from a server or a cluster, only while a browser is polling.
 
 Each data source is fetched independently, because an outage makes only some of the calls hang. A source that
 fails keeps its last result, and the page shows the age of that result.
@@ -14,42 +14,32 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from google.protobuf.message import Message
-
-from akv.v1 import cache_pb2, cluster_pb2, fleet_pb2
+from akv.v1 import cluster_pb2, fleet_pb2
 from clustercli.call import CallError, UnsupportedCallError
-from clustercli.dashboard.graph import fabric_graph
-from clustercli.output import escape_document, to_document
-from clustercli.render.traffic import (
-    detail_tables,
-    eviction_text,
-    memory_tier_text,
-    period_text,
-    rates_text,
-    totals_text,
-    traffic_warnings,
-    wear_lines,
-)
-from clustercli.session import Session
+from clustercli.dashboard.page import Reading, page_document
+from clustercli.output import escape_document
+from clustercli.render.health import STATUS_REQUESTS
+from clustercli.session import CHECK_SECONDS, Session
 
 REFRESH_SECONDS = 1.5
 TRAFFIC_REFRESH_SECONDS = 3.0
 SLOW_REFRESH_SECONDS = 5.0
+# The checks of a cluster host test its disk and probe every other host.
+CLUSTER_CHECK_SECONDS = 30.0
 # A browser's request waits this long for calls in progress, and then uses the previously cached results.
 WAIT_SECONDS = 1.0
+# A result is stale if its refresh is overdue by this long.
 STALE_SECONDS = 10.0
 EVENTS = 30
-
-Document = dict[str, Any]
 
 
 @dataclass(slots=True)
 class _Source:
     """The cached result of `fetch`. Times are monotonic seconds."""
 
-    fetch: Callable[[], Document]
+    fetch: Callable[[], Any]
     interval: float = REFRESH_SECONDS
-    data: Document | None = None
+    data: Any = None
     error: str | None = None
     supported: bool = True
     fetched_at: float = 0.0
@@ -67,80 +57,56 @@ class _Source:
         except CallError as error:
             self.error = str(error).removeprefix("dashboard").lstrip(": ")
         finally:
-            self.due_at = time.monotonic() + (SLOW_REFRESH_SECONDS if self.error else self.interval)
+            self.due_at = time.monotonic() + (REFRESH_SECONDS if self.error else self.interval)
             self.task = None
 
-    def document(self) -> Document:
+    def reading(self) -> Reading:
         age = None if self.data is None else time.monotonic() - self.fetched_at
-        stale = self.error is not None or (age or 0) > STALE_SECONDS
-        return {
-            "data": self.data,
-            "error": self.error,
-            "age_seconds": age,
-            "stale": stale,
-            "supported": self.supported,
-        }
+        is_stale = self.error is not None or (age or 0) > self.interval + STALE_SECONDS
+        return Reading(self.data, self.error, age, is_stale)
 
 
 class DashboardState:
-    """Makes read-only calls with the operator's session. All open pages share the results."""
+    """Makes read-only calls with the operator's session. All open pages share the results.
 
-    def __init__(self, session: Session) -> None:
-        self._session = session
+    Args:
+        session: Calls the server or the cluster.
+        run_command: The `akv run` that connects an engine to this cache, with its options.
+    """
+
+    def __init__(self, session: Session, run_command: str) -> None:
+        self._call = partial(session.call, "dashboard")
+        self._run_command = run_command
         requests = {
-            "status": cluster_pb2.ListAlarmsRequest(),
+            **STATUS_REQUESTS,
             "members": cluster_pb2.GetMembersRequest(probe=True),
             "cluster": cluster_pb2.GetClusterRequest(),
-            "cards": cluster_pb2.ListCardsRequest(),
             "events": cluster_pb2.ListEventsRequest(limit=EVENTS),
             "nodes": fleet_pb2.ListNodesRequest(),
             "shards": fleet_pb2.ListShardsRequest(),
         }
         self._sources = {name: _Source(partial(self._call, request)) for name, request in requests.items()}
-        self._sources["usage"] = _Source(self._usage)
-        self._sources["traffic"] = _Source(self._traffic, TRAFFIC_REFRESH_SECONDS)
+        self._sources["traffic"].interval = TRAFFIC_REFRESH_SECONDS
+        self._sources["checks"] = _Source(partial(self._call, requests["checks"], CHECK_SECONDS))
         self._sources["fabrics"] = _Source(self._fabrics, SLOW_REFRESH_SECONDS)
         self._pool = ThreadPoolExecutor(len(self._sources))
 
-    async def read(self) -> Document:
-        """Refresh the data sources that are due, and return every source's latest result by name.
-
-        Returns:
-            For each source, a dict with `data` and `age_seconds` (both None until a call succeeds), `error`
-            (the last call's error, or None), `stale`, and `supported` (False if the target does not implement
-            the call).
-        """
+    async def read(self) -> Any:
+        """Refresh the data sources that are due, and return the content of the page."""
+        in_cluster = self._sources["members"].data is not None
+        self._sources["checks"].interval = CLUSTER_CHECK_SECONDS if in_cluster else REFRESH_SECONDS
         for source in self._sources.values():
             if source.task is None and time.monotonic() >= source.due_at:
                 source.task = asyncio.create_task(source.refresh(self._pool))
         if running := [source.task for source in self._sources.values() if source.task is not None]:
             await asyncio.wait(running, timeout=WAIT_SECONDS)
+        readings = {name: source.reading() for name, source in self._sources.items() if source.supported}
         # Escape the strings, because Unicode bidirectional overrides can disguise a name in a browser.
-        return {name: escape_document(source.document()) for name, source in self._sources.items()}
+        return escape_document(page_document(readings, self._run_command))
 
-    def _call(self, request: Message) -> Document:
-        return to_document(self._session.call("dashboard", request))
-
-    def _usage(self) -> Document:
-        document = self._call(cluster_pb2.GetCardUsageRequest())
-        for card in document["cards"]:
-            card["eviction_text"] = eviction_text(card)
-            card["wear_lines"] = wear_lines(card)
-        return document
-
-    def _traffic(self) -> Document:
-        document = self._call(cache_pb2.GetTrafficRequest())
-        for series in (document["cluster"], *document["namespaces"], *document["cards"]):
-            series["text"] = rates_text(series["current"])
-            series["total_text"] = totals_text(series["total"])
-        document["details"] = detail_tables(document)
-        for gateway in document["gateways"]:
-            gateway["memory_text"] = memory_tier_text(gateway["memory_tier"])
-        return {**document, "period": period_text(document), "warnings": traffic_warnings(document)}
-
-    def _fabrics(self) -> Document:
-        document = self._call(fleet_pb2.ListFabricsRequest())
-        for fabric in document["fabrics"]:
-            details = self._session.call("dashboard", fleet_pb2.ListFabricsRequest(name=fabric["name"]))
-            fabric["graph"] = fabric_graph(details.fabrics[0])
-        return document
+    def _fabrics(self) -> list[tuple[fleet_pb2.Fabric, fleet_pb2.Fabric]]:
+        """Return each fabric's summary, and its details with the topology."""
+        return [
+            (fabric, self._call(fleet_pb2.ListFabricsRequest(name=fabric.name)).fabrics[0])
+            for fabric in self._call(fleet_pb2.ListFabricsRequest()).fabrics
+        ]

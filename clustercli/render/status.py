@@ -10,6 +10,7 @@ from clustercli.render.common import new_table
 
 MAX_BANNER_ALARMS = 8
 GATEWAYS_UNKNOWN = "the gateways' reports are incomplete, as they are for 20 s after an election"
+UNREACHABLE_UNKNOWN = f"Unreachable cards are unknown: {GATEWAYS_UNKNOWN}."
 
 
 def age_text(status: dict[str, Any]) -> str:
@@ -29,7 +30,7 @@ def banner(status: dict[str, Any], alarms_command: str = "clustercli alarms") ->
 
 
 def alarms_table(status: dict[str, Any]) -> RenderableType:
-    unknown = [f"Unreachable cards are unknown: {GATEWAYS_UNKNOWN}."] if status["gateways_unknown"] else []
+    unknown = [UNREACHABLE_UNKNOWN] if status["gateways_unknown"] else []
     if not status["alarms"]:
         return Group("no alarms", *unknown)
     table = new_table("alarms", ("severity", "alarm", "subject", "details", "fix"))

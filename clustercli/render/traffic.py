@@ -21,13 +21,13 @@ RECENT_EVICTION_SECONDS = 120
 _BARS = "▁▂▃▄▅▆▇█"
 _SPARKLINE_STEPS = 12
 # Maps each key in the result of `rates_text` to the TrafficRates field that its sparkline plots.
-_MEASURES = {
+MEASURES = {
     "hit_ratio": "hit_ratio",
     "read": "read_bytes_per_second",
     "write": "written_bytes_per_second",
     "latency": "lookup_p99_seconds",
 }
-_HEADINGS = ("hit ratio", "read", "write", "lookup p50 / p99")
+HEADINGS = ("hit ratio", "read", "write", "lookup p50 / p99")
 
 
 def rates_text(rates: Document | None) -> dict[str, str]:
@@ -36,7 +36,7 @@ def rates_text(rates: Document | None) -> dict[str, str]:
     `rates` is None from a service start or leader election until the first measurement.
     """
     if rates is None:
-        return dict.fromkeys(_MEASURES, "measuring")
+        return dict.fromkeys(MEASURES, "measuring")
     return {
         "hit_ratio": _ratio_text(rates),
         "read": f"{format_bytes(rates['read_bytes_per_second'])}/s",
@@ -48,7 +48,7 @@ def rates_text(rates: Document | None) -> dict[str, str]:
 def totals_text(totals: Document | None) -> dict[str, str]:
     """Format a `TrafficTotals`, with the keys of `rates_text`."""
     if totals is None:
-        return dict.fromkeys(_MEASURES, "unknown")
+        return dict.fromkeys(MEASURES, "unknown")
     return {
         "hit_ratio": _ratio_text(totals),
         "read": format_bytes(totals["read_bytes"]),
@@ -66,7 +66,7 @@ def _latency_text(numbers: Document) -> str:
     return "no lookups" if median is None else f"{milliseconds_text(median)} / {milliseconds_text(tail)} ms"
 
 
-def memory_tier_text(tier: Document | None) -> str:
+def _memory_tier_text(tier: Document | None) -> str:
     """Describe the use and size in a `MemoryTier`, without the reason why the tier is off."""
     if tier is None:
         return "unknown"
@@ -93,7 +93,7 @@ def eviction_text(usage: Document) -> str:
 def wear_lines(usage: Document) -> list[str]:
     """Describe the wear in a `CardUsage`: drive writes per day, bytes written and write amplification."""
     wear = usage["wear"]
-    if usage["error"]:
+    if usage.get("error"):
         return ["unknown"]
     if wear is None:
         return ["not reported"]
@@ -232,51 +232,57 @@ def stats_document(
 
 
 def stats_tables(document: Document) -> RenderableType:
-    namespaces = new_table("cache", ("namespace", *_HEADINGS))
+    namespaces = new_table("cache", ("namespace", *HEADINGS))
     _add_series(namespaces, "(all)", document["cluster"])
     namespaces.add_section()
     for series in document["namespaces"]:
         _add_series(namespaces, series["name"], series)
 
-    details = []
-    for table in detail_tables(document):
-        details.append(new_table(table["title"], table["headings"]))
-        for row in table["rows"]:
-            details[-1].add_row(*row)
-
     by_serial = {series["name"]: series for series in document["cards"]}
-    cards = new_table("cards", ("serial", "part of hit ratio", *_HEADINGS[1:], "fill", "evicts after"))
+    cards = new_table("cards", ("serial", "part of hit ratio", *HEADINGS[1:], "fill", "evicts after"))
     for usage in document["usage"]:
         series, capacity = by_serial.get(usage["xdp_serial"]), usage["capacity_bytes"]
         fill = f"{usage['used_bytes'] / capacity:.0%} of {format_bytes(capacity)}" if capacity else "unknown"
         _add_series(cards, usage["xdp_serial"], series, fill, eviction_text(usage))
 
-    gateways = _gateway_table(document)
+    details = map(_text_table, detail_tables(document))
+    gateways = _text_table(gateway_table(document))
     period = f"{period_text(document)} Each bar is {document['step_seconds']:.0f} s."
     wear = _wear_table(document["usage"])
     return Group(namespaces, *details, cards, wear, gateways, period, *traffic_warnings(document))
 
 
-def _gateway_table(document: Document) -> RenderableType:
-    gateways = document["gateways"]
+def _text_table(detail: Document) -> Table:
+    table = new_table(detail["title"], detail["headings"])
+    for row in detail["rows"]:
+        table.add_row(*row)
+    return table
+
+
+def gateway_table(traffic: Document) -> Document:
+    """Return the `title`, `headings` and `rows` of the table of gateways."""
+    gateways = traffic["gateways"]
     identity = {"host": "hostname"}
     if any(gateway["certificate"] for gateway in gateways):  # A gateway without a cluster has none.
         identity["certificate"] = "certificate"
-    title = f"gateways ({len(gateways)} of {document['gateway_count']})"
-    table = new_table(title, (*identity, "id", "clients", "memory", "last report", "release"))
+    rows = []
     for gateway in gateways:
         age = f"{duration_text(gateway['age_seconds'])} ago"
         if gateway["late"]:
             state = ("unknown", "unknown", f"{age} (late)")
         else:
-            state = (str(gateway["clients"]), memory_tier_text(gateway["memory_tier"]), age)
+            state = (str(gateway["clients"]), _memory_tier_text(gateway["memory_tier"]), age)
         control = version_text(gateway["control_version"])
         dataplane = version_text(gateway["dataplane_version"])
         release = control if control == dataplane else f"control {control}\ndataplane {dataplane}"
-        table.add_row(
-            *(gateway[key] for key in identity.values()), gateway["gateway_id"][:8], *state, release
+        rows.append(
+            [*(gateway[key] for key in identity.values()), gateway["gateway_id"][:8], *state, release]
         )
-    return table
+    return {
+        "title": f"gateways ({len(gateways)} of {traffic['gateway_count']})",
+        "headings": [*identity, "id", "clients", "memory", "last report", "release"],
+        "rows": rows,
+    }
 
 
 def _wear_table(cards: list[Document]) -> RenderableType:
@@ -292,7 +298,7 @@ def _wear_table(cards: list[Document]) -> RenderableType:
 def _add_series(table: Table, name: str, series: Document | None, *further_cells: str) -> None:
     """Add a row with the totals and, if recent rates have been measured, a second row with the rates."""
     if series is None:
-        table.add_row(name, *["-"] * len(_MEASURES), *further_cells)
+        table.add_row(name, *["-"] * len(MEASURES), *further_cells)
         return
     table.add_row(name, *totals_text(series["total"]).values(), *further_cells)
     if series["current"] is not None:
@@ -300,14 +306,20 @@ def _add_series(table: Table, name: str, series: Document | None, *further_cells
 
 
 def _rate_cells(series: Document) -> list[str]:
-    texts, history = rates_text(series["current"]), series["history"][-_SPARKLINE_STEPS:]
-    return [f"{texts[key]}\n{_sparkline(history, field)}".rstrip() for key, field in _MEASURES.items()]
+    texts = rates_text(series["current"])
+    history = series["history"][-_SPARKLINE_STEPS:]
+    return [f"{texts[key]}\n{_sparkline(levels(history, key))}".rstrip() for key in MEASURES]
 
 
-def _sparkline(history: list[Document], field: str) -> str:
-    values = [rates[field] for rates in history]
-    top = 1 if field == "hit_ratio" else max(filter(None, values), default=1)
-    return "".join("·" if value is None else _BARS[round(value / top * (len(_BARS) - 1))] for value in values)
+def levels(history: list[Document], key: str) -> list[float | None]:
+    """Scale the history of one of MEASURES to the range from 0 to 1. A step without lookups may be None."""
+    values = [rates[MEASURES[key]] for rates in history]
+    top = 1 if key == "hit_ratio" else max(filter(None, values), default=1)
+    return [value and value / top for value in values]
+
+
+def _sparkline(steps: list[float | None]) -> str:
+    return "".join("·" if level is None else _BARS[round(level * (len(_BARS) - 1))] for level in steps)
 
 
 def milliseconds_text(seconds: float) -> str:

@@ -10,6 +10,8 @@ from controlplane.model.nvme import DriveWarning
 
 Severity = Literal["critical", "warning"]
 
+# The alarm of a server that is starting. It replaces the alarms about the processes that do not serve yet.
+STARTING = "starting"
 CLOCK_WRONG = "clock-wrong"
 IDENTITY_CONFLICT = "identity-conflict"
 # Prefix of the health record's `reason` when a card is sick because its drive failed.

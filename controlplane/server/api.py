@@ -6,7 +6,7 @@ import asyncio
 import os
 import socket
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import asdict
 from operator import methodcaller
@@ -17,19 +17,14 @@ from google.protobuf.message import Message
 
 from akv.v1 import cache_pb2
 from akv.v1 import cluster_pb2 as pb
-from akv.v1.dataplane_pb2 import CardStatus
 from controlplane.base.request_errors import HOST_METADATA, RequestError, Unavailable
 from controlplane.base.unix_sockets import unix_target
-from controlplane.model.cards import Health
-from controlplane.model.nvme import MAX_CARD_LIMIT
-from controlplane.server.card import address_text
 from controlplane.server.components import Server
 from controlplane.server.gateway import Gateway
 from controlplane.server.health.alarms import list_alarms
+from controlplane.server.health.cards import list_cards
 from controlplane.server.health.checks import check_server
 from controlplane.server.health.observer import observe
-from controlplane.server.health.peers import peer_state
-from controlplane.server.health.snapshot import Snapshot
 from controlplane.server.namespaces import clear_namespace, list_namespaces
 
 _MAX_CALLS = 32
@@ -67,13 +62,16 @@ class _Handlers:
     async def get_card_usage(self, _request: Message, _context: Any) -> pb.GetCardUsageResponse:
         own, status = await asyncio.gather(self._server.usage(), self._gateway.status())
         response = pb.GetCardUsageResponse(cards=own)
-        for card in self._remote(status.cards if status else ()):
-            response.cards.add(
-                xdp_serial=card.serial,
-                capacity_bytes=card.metrics.get("capacity_bytes"),
-                used_bytes=card.metrics.get("used_bytes"),
-                error="" if card.active else "the gateway cannot use the card",
-            )
+        serials = {card.xdp_serial for card in own}
+        for card in status.cards if status else ():
+            if card.serial in serials:
+                continue
+            usage = response.cards.add(xdp_serial=card.serial)
+            if card.active:
+                usage.capacity_bytes = card.metrics["capacity_bytes"]
+                usage.used_bytes = card.metrics["used_bytes"]
+            else:
+                usage.error = "the gateway cannot use the card"
         return response
 
     async def list_alarms(self, _request: Message, _context: Any) -> pb.ListAlarmsResponse:
@@ -91,59 +89,7 @@ class _Handlers:
         return pb.CheckHostResponse(host=self._host, checks=checks)
 
     async def list_cards(self, _request: Message, _context: Any) -> pb.ListCardsResponse:
-        plan = self._gateway.plan
-        slots = {card.serial: card.slot for card in plan.cards}
-        snapshot = await observe(self._server)
-        states = {state.serial: state for state in snapshot.cards}
-        response = pb.ListCardsResponse(
-            cluster_name=self._host,
-            fingerprint=plan.fingerprint,
-            card_limit=MAX_CARD_LIMIT,
-            peers=_peers(snapshot),
-        )
-        for number, card in enumerate(self._server.cards, start=1):
-            state = states[card.serial]
-            warnings = [f"{drive.name}: {drive.text}" for drive in state.drives if drive.warning]
-            entry = response.cards.add(
-                xdp_serial=card.serial, nqn=card.spec.nqn, join_seq=number, slot=slots.get(card.serial, -1)
-            )
-            entry.places.add(
-                host=self._host,
-                device=", ".join(drive.name for drive in state.drives),
-                drives={drive.name: drive.state for drive in state.drives},
-                addresses=map(address_text, card.addresses),
-                state="running" if card.running else "stopped",
-                health_xdp=Health.SICK if state.problem else Health.HEALTHY,
-                reason=state.problem or "; ".join(warnings),
-                check="checked",
-                in_use=True,
-            )
-        for remote in self._remote(snapshot.connections):
-            response.cards.add(xdp_serial=remote.serial, slot=remote.slot).places.add(
-                addresses=[path.address for path in remote.paths],
-                health_xdp=Health.HEALTHY if remote.active else Health.SICK,
-                reason=remote.fault,
-                check="checked",
-                in_use=True,
-            )
-        return response
-
-    def _remote(self, cards: Iterable[CardStatus]) -> list[CardStatus]:
-        """Return the gateway's cards that run on other hosts."""
-        own = {card.serial for card in self._server.cards}
-        return [card for card in cards if card.serial not in own]
-
-
-def _peers(snapshot: Snapshot) -> Iterator[pb.ServerPeer]:
-    if snapshot.sharing is None:
-        return
-    for peer in snapshot.sharing.peers:
-        yield pb.ServerPeer(
-            address=peer.address,
-            host=peer.answer.host if peer.answer else snapshot.sharing.names.get(peer.address, ""),
-            state=peer_state(peer, snapshot.connections),
-            serials=[card.serial for card in peer.cards],
-        )
+        return list_cards(self._server, await observe(self._server))
 
 
 @asynccontextmanager

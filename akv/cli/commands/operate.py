@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -12,12 +13,13 @@ import typer
 from google.protobuf.message import Message
 
 from akv.cli.commands.options import JsonFlag, gateway_directory_option
-from akv.cli.status.report import HEALTHY, fetch_status
+from akv.cli.status.report import fetch_status
 from akv.cli.status.screen import status_text
 from clustercli.call import EXIT_FAILED, EXIT_UNREACHABLE, CallError, require_utf8
 from clustercli.commands import dashboard as dashboard_commands
 from clustercli.commands import namespaces
 from clustercli.commands import stats as stats_commands
+from clustercli.dashboard.state import DashboardState
 from clustercli.output import escape_controls
 from clustercli.session import READ_SECONDS, Output, Session, WatchEvery, WatchFlag
 from clustercli.target import ADMIN_SOCKET, Target
@@ -29,6 +31,7 @@ from controlplane.gateway.server_paths import (
     default_paths,
     may_be_served,
 )
+from controlplane.health.assessment import HEALTHY
 
 Directory = Annotated[Path | None, gateway_directory_option()]
 Timeout = Annotated[
@@ -72,8 +75,10 @@ def dashboard(
     port: dashboard_commands.Port = None,
 ) -> None:
     """Serve a read-only live view of the cache on loopback, and print its secret URL."""
+    named = directory or os.environ.get(DIRECTORY_VARIABLE)
+    run_command = f"akv run --dir {shlex.quote(os.path.abspath(named))}" if named else "akv run"
     with _session(context, directory, timeout):
-        dashboard_commands.dashboard(context, port)
+        dashboard_commands.serve_dashboard(DashboardState(context.obj, run_command), port)
 
 
 @namespace.command("list")

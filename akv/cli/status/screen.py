@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from akv.cli.status.report import CONNECTED, HEALTHY
+from clustercli.render.health import fill, notices
 from clustercli.render.traffic import (
     Document,
     duration_text,
@@ -15,6 +15,7 @@ from clustercli.render.traffic import (
     totals_text,
 )
 from controlplane.base.units import format_bytes
+from controlplane.health.assessment import CONNECTED, HEALTHY
 
 # There can be 64 cards or peers, which would not fit on the screen.
 _MAX_LISTED = 8
@@ -25,12 +26,13 @@ _LOCAL_IO_LABELS = {"local-reads": "Local reads", "local-writes": "Local writes"
 
 def status_text(status: Document) -> str:
     of_peers = {serial for peer in status["peers"] for serial in peer["serials"]}
-    own_cards = [card for card in status["cards"] if card["serial"] not in of_peers]
+    listed = [card for card in status["cards"] if card["serial"] not in of_peers]
+    own_cards = [card for card in listed if not card["remote"]]
     sections = [
         _summary(status, own_cards or status["cards"]),
         _traffic(status["traffic"]) if status["traffic"] else (),
-        _cards(own_cards),
-        _local_io(status["checks"]) if any(card["serving"] for card in own_cards) else (),
+        _cards(listed, status["host"]),
+        _local_io(status["checks"]) if any(card["serving"] for card in listed) else (),
         [*_peers(status["peers"], status["cards"]), *_network(status["checks"])],
         _attention(status),
     ]
@@ -52,11 +54,8 @@ def _summary(status: Document, cards: list[Document]) -> Iterator[str]:
 
 
 def _fill(cards: list[Document]) -> str:
-    if not cards or not all(card["capacity_bytes"] for card in cards):
-        return "unknown"
-    capacity = sum(card["capacity_bytes"] for card in cards)
-    used = sum(card["used_bytes"] for card in cards)
-    return f"{format_bytes(used)} of {format_bytes(capacity)} used ({used / capacity:.0%})"
+    share, amount = fill(cards)
+    return "unknown" if share is None else f"{amount} ({share:.0%})"
 
 
 def _memory_tier(tier: Document | None) -> str:
@@ -106,11 +105,15 @@ def _read_time(numbers: Document | None) -> str:
     )
 
 
-def _cards(cards: list[Document]) -> Iterator[str]:
-    for card in sorted(cards, key=lambda card: card["serving"])[:_MAX_LISTED]:
+def _cards(cards: list[Document], host: str | None) -> Iterator[str]:
+    for card in cards[:_MAX_LISTED]:
         text = _fill([card]) if card["serving"] else "NOT SERVING"
         if card["serving"] and card["eviction"] and card["eviction"]["idle_seconds"] is not None:
             text += f", evictions: {eviction_text(card)}"
+        if card["state"] != HEALTHY:
+            text += f", {card['state']}"
+        if host and card["host"] not in ("", host):
+            text += f", on {card['host']}"
         yield f"Card {card['serial']}: {text}"
         for state in sorted(set(card["drives"].values())):
             paths = (path for path, own in card["drives"].items() if own == state)
@@ -144,15 +147,8 @@ def _network(checks: list[Document]) -> Iterator[str]:
 
 def _attention(status: Document) -> list[str]:
     lines = []
-    for alarm in status["alarms"]:
-        text = alarm["text"].removeprefix(f"{alarm['subject']}: ")
-        lines.append(f"{alarm['severity'].upper()} {alarm['name']} {alarm['subject']}: {text}")
-        lines.append(f"  Fix: {alarm['remedy']}")
-    lines += (f"FAILED {error}" for error in status["errors"])
-    for check in status["checks"]:
-        if label := {"failed": "FAILED", "warning": "NOTE"}.get(check["result"]):
-            lines.append(f"{label} {check['name']}: {check['text']}")
-            lines.append(f"  Fix: {check['remedy']}")
-    if status["traffic"]:
-        lines += (f"NOTE {warning}" for warning in status["traffic"]["warnings"])
+    for label, text, remedy in notices(status):
+        lines.append(f"{label.upper()} {text}")
+        if remedy:
+            lines.append(f"  Fix: {remedy}")
     return ["Nothing needs attention."] if status["health"] == HEALTHY and not lines else lines

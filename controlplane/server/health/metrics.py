@@ -20,9 +20,9 @@ _CARD_METRICS: dict[str, tuple[type[GaugeMetricFamily | CounterMetricFamily], st
 }
 
 
-def render_metrics(snapshot: Snapshot, alarms: Sequence[Alarm]) -> str:
-    """Return the metrics of the alarms, cards, drives, peers and gateway. Unknown values are omitted."""
-    own = generate_latest(_Collector(snapshot, alarms)).decode()
+def render_metrics(snapshot: Snapshot, alarms: Sequence[Alarm], health: str) -> str:
+    """Return the metrics of the server and its gateway. Unknown values are omitted."""
+    own = generate_latest(_Collector(snapshot, alarms, health)).decode()
     return own + (snapshot.gateway.metrics if snapshot.gateway else "")
 
 
@@ -30,9 +30,12 @@ def render_metrics(snapshot: Snapshot, alarms: Sequence[Alarm]) -> str:
 class _Collector:
     snapshot: Snapshot
     alarms: Sequence[Alarm]
+    health: str
 
     def collect(self) -> Iterator[Metric]:
-        yield _alarm_metric(self.alarms)
+        health = GaugeMetricFamily("akv_health", "1 for the health that akv status shows.", labels=["state"])
+        health.add_metric([self.health], 1)
+        yield from (health, _alarm_metric(self.alarms))
         if self.snapshot.cards:
             yield from _card_metrics(self.snapshot.cards)
             yield from _drive_metrics(self.snapshot)

@@ -9,9 +9,11 @@ from collections.abc import Iterable
 
 from controlplane.base.logging import get_logger
 from controlplane.base.supervision import POLL_SECONDS
+from controlplane.health.assessment import assess
 from controlplane.model.alarms import Alarm
 from controlplane.server.components import Server
 from controlplane.server.health.alarms import NOT_CACHING, list_alarms
+from controlplane.server.health.cards import list_cards
 from controlplane.server.health.metrics import render_metrics
 from controlplane.server.health.observer import observe
 from controlplane.server.health.snapshot import Snapshot
@@ -26,7 +28,9 @@ async def publish_state(server: Server) -> Snapshot:
     snapshot = await observe(server)
     cause = "none of this server's cards is in service" if snapshot.is_serving else NOT_CACHING
     not_ready = None if snapshot.is_ready else f"{cause}; run akv status"
-    server.endpoint.publish(render_metrics(snapshot, list_alarms(snapshot)), not_ready)
+    alarms = list_alarms(snapshot)
+    health, _ = assess(alarms, list_cards(server, snapshot))
+    server.endpoint.publish(render_metrics(snapshot, alarms, health), not_ready)
     return snapshot
 
 

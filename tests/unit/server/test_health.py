@@ -64,7 +64,7 @@ def test_each_dropped_drive_has_one_series() -> None:
         DriveState(name, name, DriveWarning(name, "dropped"), failed=False, in_use=False) for name in names
     ]
     state = snapshot([CardState("A", None, None, drives)], connected("A"))
-    text = render_metrics(state, 2 * list_alarms(state))
+    text = render_metrics(state, 2 * list_alarms(state), "degraded")
     families = {family.name: family.samples for family in text_string_to_metric_families(text)}
     assert [sample.labels["subject"] for sample in families["akv_alarm"]] == names
     assert [sample.labels["state"] for sample in families["akv_drive_state"]] == ["unused", "unused"]

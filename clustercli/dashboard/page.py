@@ -1,0 +1,291 @@
+"""Computes everything that the dashboard shows, so that dashboard.js only draws it. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from akv.v1 import cluster_pb2, fleet_pb2
+from clustercli.dashboard.elements import Element, badge, bold, element, empty, notice, small, table, tone_of
+from clustercli.dashboard.graph import fabric_graph
+from clustercli.output import to_document
+from clustercli.render import traffic as render
+from clustercli.render.common import time_text
+from clustercli.render.health import STATUS_REQUESTS, fill, notices, status_document
+from clustercli.render.traffic import MEASURES, Document, duration_text
+from controlplane.base.units import format_bytes
+from controlplane.health.assessment import HEALTHY
+from controlplane.model.alarms import STARTING
+
+_HEADINGS = [heading.capitalize() for heading in render.HEADINGS]
+_USAGE_HEADINGS = ["Fill", "Evicts after", "Writes per day"]
+_CARD_HEADINGS = ["Serial", "Health", "Part of hit ratio", *_HEADINGS[1:], *_USAGE_HEADINGS]
+
+
+@dataclass(frozen=True, slots=True)
+class Reading:
+    """A source's latest response and its age, which are None until a call succeeds, and its latest error."""
+
+    data: Any
+    error: str | None
+    age_seconds: float | None
+    is_stale: bool
+
+    @property
+    def stale_text(self) -> str:
+        if self.data is None:
+            return "Unavailable"
+        age = "age unknown" if self.age_seconds is None else f"{duration_text(self.age_seconds)} old"
+        return f"Stale, {age}"
+
+
+class Tile(NamedTuple):
+    title: str
+    value: str
+    caption: str = ""
+    tone: str = ""
+
+
+# A panel's title, its content, and the tiles that summarize it.
+Panel = tuple[str, object, list[Tile]]
+
+
+def page_document(readings: Mapping[str, Reading], run_command: str) -> Document:
+    """Return the page's content, from the readings of the sources that the target supports."""
+    readings = dict(readings)
+    alarms = readings["alarms"].data
+    # Reads from etcd can succeed while the leader cannot write, so freshly read records may still be stale.
+    for source in ("cards", "events") if alarms and alarms.stale else ():
+        if not readings[source].is_stale:
+            age = alarms.age_seconds if alarms.HasField("age_seconds") else None
+            readings[source] = Reading(readings[source].data, "no leader is updating it", age, is_stale=True)
+    status = _status(readings)
+    tiles: list[Element] = []
+    sections = []
+    for key, source, (title, content, summary) in _panels(readings, status, run_command):
+        tiles += (_tile(tile, readings[source]) for tile in summary)
+        sections.append(_section(key, title, content, readings[source]))
+    name = readings["cards"].data.cluster_name if readings["cards"].data else ""
+    is_stale = any(reading.is_stale for reading in readings.values())
+    return {
+        "title": f"{status['health']} · akv {name}",
+        "name": name,
+        "connection": badge("stale data" if is_stale else "live"),
+        "main": [element("div", "", tiles, id="summary"), sections],
+    }
+
+
+def _tile(tile: Tile, reading: Reading) -> Element:
+    classes = "tile stale" if reading.is_stale else f"tile {tile.tone}"
+    caption = reading.stale_text if reading.is_stale else tile.caption
+    return element("div", classes, small(tile.title), element("strong", "", tile.value), small(caption))
+
+
+def _section(key: str, title: str, content: object, reading: Reading) -> Element:
+    warning = reading.is_stale and notice("warn", bold(reading.stale_text), small(reading.error))
+    if reading.data is None:
+        content = None if warning else empty("Loading")
+    children = element("h2", "", title), element("div", "", warning), element("div", "content", content)
+    return element("section", "stale" if warning else "", children, id=key)
+
+
+def _status(readings: Mapping[str, Reading]) -> Document:
+    """Return the document of `akv status`. Its health is unknown while it would rest on outdated data."""
+    parts = {name: readings[name] for name in STATUS_REQUESTS}
+    current = {name for name, part in parts.items() if part.data and not part.is_stale}
+    # Outdated alarms and cards stay on the page, because their panels show their age.
+    responses = {name: parts[name].data for name in current | {"alarms", "cards"} if parts[name].data}
+    errors = {part.error for part in parts.values() if part.error} - {parts["alarms"].error}
+    status = status_document(responses, errors)
+    if "alarms" not in current or (status["health"] == HEALTHY and current != parts.keys()):
+        status["health"] = "unknown"
+    return status
+
+
+def _panels(
+    readings: Mapping[str, Reading], status: Document, run_command: str
+) -> Iterator[tuple[str, str, Panel]]:
+    """Yield each panel with its element ID and the name of its source. Unused features have no panel."""
+    data = {name: reading.data for name, reading in readings.items() if reading.data is not None}
+    traffic = to_document(data["traffic"]) if "traffic" in data else None
+    series = {card["name"]: card for card in traffic["cards"]} if traffic and status["traffic"] else None
+    own = [card for card in status["cards"] if not card["remote"]]
+    remote = [card for card in status["cards"] if card["remote"]]
+    yield "alarms", "alarms", _alarms(status)
+    yield "cache", "traffic", _cache(traffic, run_command) if traffic else ("Cache", None, [])
+    if own or not remote:
+        yield "cards", "cards", _cards("Cards", own, series, has_slots="members" in data)
+    if remote:
+        yield "remote-cards", "cards", _cards("Remote cards", remote, series, has_slots=False)
+    if traffic:
+        yield "gateways", "traffic", _gateways(traffic)
+    if "members" in data:
+        yield "quorum", "members", _quorum(data["members"], readings["cluster"])
+    if data.get("fabrics"):
+        yield "fabrics", "fabrics", ("Fabrics", [_fabric(*fabric) for fabric in data["fabrics"]], [])
+    if "events" in data:
+        yield "events", "events", _events(data["events"])
+    if "nodes" in data and data["nodes"].nodes:
+        yield "nodes", "nodes", _nodes(to_document(data["nodes"])["nodes"])
+    if "shards" in data and (data["shards"].shards or data["shards"].unplaced):
+        yield "shards", "shards", _shards(to_document(data["shards"]))
+
+
+def _ratio(title: str, states: Sequence[str], wanted: str, caption: str = "") -> Tile:
+    good = states.count(wanted)
+    if not states:
+        return Tile(title, "none", tone="muted")
+    tone = "good" if good == len(states) else "warn" if good else "bad"
+    if STARTING in states:
+        tone = tone_of(STARTING)
+    return Tile(title, f"{good} of {len(states)}", caption or wanted, tone)
+
+
+def _alarms(status: Document) -> Panel:
+    content = [
+        notice(tone_of(label), badge(label), " ", text, small(remedy and f"Fix: {remedy}"))
+        for label, text, remedy in notices(status)
+    ]
+    if not content:
+        content = [empty("Nothing needs attention." if status["health"] == HEALTHY else "No active alarms.")]
+    return "Alarms and notes", content, [Tile("Health", status["health"], tone=tone_of(status["health"]))]
+
+
+def _measures(series: Document) -> list[list[object]]:
+    """Return the total, the recent rate and the plot of each measure."""
+    totals = render.totals_text(series["total"])
+    rates = render.rates_text(series["current"])
+    plots = {key: {"plot": render.levels(series["history"], key)} for key in MEASURES}
+    return [[element("strong", "", totals[key]), small(f"recent: {rates[key]}"), plots[key]] for key in plots]
+
+
+def _cache(traffic: Document, run_command: str) -> Panel:
+    content: list[object] = []
+    if not traffic["engine_groups"]:
+        commands = (f"{run_command} {engine} MODEL" for engine in ("vllm serve", "sglang serve --model-path"))
+        text = "No engine is connected. Serve a model, in the environment of vLLM or SGLang:"
+        content.append(notice("info", text, [element("code", "", command) for command in commands]))
+    if not traffic["namespaces"]:
+        return "Cache", content, []
+    rows = ([bold(series["name"]), *_measures(series)] for series in traffic["namespaces"])
+    charts = zip(_HEADINGS, _measures(traffic["cluster"]), strict=True)
+    content += [
+        element("div", "charts", [element("div", "", small(title), chart) for title, chart in charts]),
+        small(f"{render.period_text(traffic)} The plots span 5 min."),
+        table(["Namespace", *_HEADINGS], rows),
+    ]
+    for detail in render.detail_tables(traffic):
+        content += [element("h3", "", detail["title"].capitalize()), _text_table(detail)]
+    tokens = traffic["cluster"]["total"]["restored_tokens"]
+    return "Cache", content, [Tile("Tokens restored", f"{tokens:,}", "instead of computed")]
+
+
+def _text_table(detail: Document) -> Element:
+    return table([heading.capitalize() for heading in detail["headings"]], detail["rows"])
+
+
+def _cards(title: str, cards: list[Document], series: Document | None, *, has_slots: bool) -> Panel:
+    """`series` has the traffic by serial, and is None while the traffic is unknown."""
+    rows = []
+    for card in cards:
+        name = [bold(card["serial"]), small(card["host"])]
+        states = [badge(card["state"]), card["draining"] and badge("draining")]
+        no_traffic = ["unknown" if series is None else "-"] * len(MEASURES)
+        measures = _measures(series[card["serial"]]) if series and card["serial"] in series else no_traffic
+        slot = "no slot" if card["slot"] < 0 else f"slot {card['slot']}"
+        location = f"{slot} · {card['device']}" if has_slots else card["device"]
+        rows.append([name, states, *measures, *_usage(card), [card["reason"], small(location)]])
+    share, amount = fill(cards)
+    space = Tile(f"Fill of {title.lower()}", "unknown" if share is None else f"{share:.0%}", amount)
+    content = table(_CARD_HEADINGS, rows) if rows else empty("No host reports a card.")
+    return title, content, [_ratio(title, [card["state"] for card in cards], HEALTHY), space]
+
+
+def _usage(card: Document) -> list[object]:
+    """Return the cells for the fill, the eviction age and the wear."""
+    share, amount = fill([card])
+    if share is None:
+        return ["unknown"] * len(_USAGE_HEADINGS)
+    bar = [element("progress", "", value=share), small(f"{amount} ({share:.0%})")]
+    if card["remote"]:
+        return [bar, "-", "-"]
+    rate, *details = render.wear_lines(card)
+    is_worn = card["wear"] and card["wear"]["above_rating"]
+    return [bar, render.eviction_text(card), [badge(rate) if is_worn else rate, *map(small, details)]]
+
+
+def _gateways(traffic: Document) -> Panel:
+    count = traffic["gateway_count"]
+    states = ["late"] * traffic["late_gateway_count"]
+    states += ["reporting"] * (count - len(states))
+    is_known = count or traffic["window_seconds"]
+    tile = _ratio("Gateways", states, "reporting") if is_known else Tile("Gateways", "unknown", tone="muted")
+    detail = render.gateway_table(traffic)
+    content = _text_table(detail) if count else empty("No gateway has reported.")
+    return detail["title"].capitalize() if count > len(detail["rows"]) else "Gateways", content, [tile]
+
+
+def _quorum(listed: cluster_pb2.GetMembersResponse, cluster: Reading) -> Panel:
+    rows = []
+    for member in listed.members:
+        role = "learner" if member.learner else "voter"
+        if listed.current and member.host == listed.leader:
+            role += ", leader"
+        rows.append([bold(member.host), role, badge(member.state or "unknown")])
+    caption = "voters"
+    if cluster.data and not cluster.is_stale:
+        caption = f"failures tolerated: {cluster.data.etcd_quorum.tolerated_failures}"
+    tile = _ratio("Quorum", [one.state for one in listed.members if not one.learner], "started", caption)
+    lost = Tile("Quorum", "lost", "etcd is unavailable", "bad")
+    return "Quorum", table(["Host", "Role", "etcd"], rows), [tile if listed.current else lost]
+
+
+def _events(listed: cluster_pb2.ListEventsResponse) -> Panel:
+    content = [
+        element("p", "event", small(f"{time_text(one.time)} · {one.kind}"), bold(one.subject), " ", one.text)
+        for one in reversed(listed.events)
+    ]
+    return "Recent events", content or empty("No events yet."), []
+
+
+def _fabric(fabric: fleet_pb2.Fabric, details: fleet_pb2.Fabric) -> Element:
+    facts = f"{fabric.kind} · nodes: {len(fabric.node_ids)}"
+    if fabric.HasField("scan_age_seconds"):
+        age = duration_text(fabric.scan_age_seconds)
+        facts += f" · switches: {fabric.switches} · links: {fabric.links} · scanned {age} ago"
+    problems = [notice("bad" if text.startswith("link lost") else "warn", text) for text in fabric.problems]
+    graph = {"graph": fabric_graph(details)}
+    return element("article", "", element("h3", "", fabric.name), small(facts), graph, problems)
+
+
+def _nodes(nodes: list[Document]) -> Panel:
+    for node in nodes:
+        if node["state"] == "ready" and not node["connected"]:
+            node["state"] = "disconnected"
+    rows = [
+        [
+            bold(node["node_id"]),
+            [badge(node["state"]), node["draining"] and badge("draining"), *map(small, node["problems"])],
+            f"{node['gpus_free']} of {node['gpus']} free" if node["gpus"] else "-",
+            format_bytes(node["memory_total_bytes"]) if node["memory_total_bytes"] else "-",
+            str(node["shards"]),
+        ]
+        for node in sorted(nodes, key=lambda node: node["state"] == "ready")
+    ]
+    tile = _ratio("Nodes", [node["state"] for node in nodes], "ready")
+    return "Nodes", table(["Node", "State", "GPUs", "Memory", "Shards"], rows), [tile]
+
+
+def _shards(listed: Document) -> Panel:
+    states = ["unplaced"] * len(listed["unplaced"])
+    rows: list[list[object]] = []
+    for replica in listed["unplaced"]:
+        rows.append([bold(replica["replica_id"]), [badge("unplaced"), small(replica["reason"])], "", ""])
+    for shard in sorted(listed["shards"], key=lambda shard: shard["state"] == "running"):
+        states.append("pending" if shard["state"] == "unspecified" else shard["state"])
+        state = [badge(states[-1]), small(shard["reason"])]
+        rows.append([bold(shard["shard_id"]), state, shard["node_id"], shard["address"]])
+    waiting = listed["waiting"] and notice("warn", listed["waiting"])
+    content = [waiting, table(["Shard", "State", "Node", "Address"], rows)]
+    return "Shards", content, [_ratio("Shards", states, "running")]

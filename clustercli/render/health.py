@@ -1,0 +1,124 @@
+"""The status document (docs/operate/status.md), from which `akv status` and the dashboard both draw."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import asdict
+from operator import itemgetter
+from typing import Any, NamedTuple
+
+from google.protobuf.message import Message
+
+from akv.v1 import cache_pb2, cluster_pb2
+from clustercli.output import to_document
+from clustercli.render.status import UNREACHABLE_UNKNOWN
+from clustercli.render.traffic import Document, peer_text, traffic_warnings
+from controlplane.base.units import format_bytes
+from controlplane.health.assessment import assess
+from controlplane.model.alarms import STARTING
+
+STATUS_REQUESTS: dict[str, Message] = {
+    "alarms": cluster_pb2.ListAlarmsRequest(),
+    "checks": cluster_pb2.CheckHostRequest(),
+    "cards": cluster_pb2.ListCardsRequest(),
+    "usage": cluster_pb2.GetCardUsageRequest(),
+    "traffic": cache_pb2.GetTrafficRequest(),
+}
+_USAGE_KEYS = ("capacity_bytes", "used_bytes", "eviction", "wear")
+
+
+def status_document(responses: Mapping[str, Any], errors: Iterable[str]) -> Document:
+    """Combine the responses to STATUS_REQUESTS, by name. `errors` explains the missing responses."""
+    alarms = responses.get("alarms", cluster_pb2.ListAlarmsResponse())
+    host = responses.get("checks", cluster_pb2.CheckHostResponse())
+    listed = responses.get("cards", cluster_pb2.ListCardsResponse())
+    usage = responses.get("usage", cluster_pb2.GetCardUsageResponse())
+    traffic = to_document(responses["traffic"]) if "traffic" in responses else None
+    errors = sorted(set(errors))
+    checks = [to_document(check) for check in host.checks if not check.name.startswith("alarm")]
+    has_failure = bool(errors) or any(check["result"] == "failed" for check in checks)
+    health, cards = assess(alarms.alarms, listed, has_failure=has_failure)
+    readings = {card.xdp_serial: to_document(card) for card in usage.cards if not card.error}
+    return {
+        "host": host.host or None,
+        "health": health,
+        "alarms": list(map(to_document, alarms.alarms)),
+        "gateways_unknown": alarms.gateways_unknown,
+        "checks": checks,
+        "errors": errors,
+        "memory_tier": _memory_tier(traffic["gateways"]) if traffic else None,
+        "cards": [
+            asdict(card) | {key: readings.get(card.serial, {}).get(key) for key in _USAGE_KEYS}
+            for card in cards
+        ],
+        "peers": sorted(map(to_document, listed.peers), key=itemgetter("host", "address")),
+        "traffic": _traffic(traffic) if traffic else None,
+    }
+
+
+def _memory_tier(gateways: list[Document]) -> Document | None:
+    """Sum the tiers of the gateways whose reports are current. Return None if there is no such report."""
+    tiers = [gateway["memory_tier"] for gateway in gateways if gateway["memory_tier"] and not gateway["late"]]
+    if not tiers:
+        return None
+    reasons = [tier["off_reason"] for tier in tiers if tier["off_reason"]]
+    return {
+        "size_bytes": sum(tier["size_bytes"] for tier in tiers),
+        "used_bytes": sum(tier["used_bytes"] for tier in tiers),
+        "gateways": len(tiers),
+        "gateways_off": len(reasons),
+        "off_reasons": sorted(set(reasons)),
+    }
+
+
+def _traffic(traffic: Document) -> Document:
+    return {
+        "total": traffic["cluster"]["total"],
+        "total_seconds": traffic["total_seconds"],
+        "recent": traffic["cluster"]["current"],
+        "recent_seconds": traffic["window_seconds"],
+        "recent_age_seconds": traffic["age_seconds"],
+        "from_peers": traffic["from_peers"],
+        "engines": sum(group["engines"] for group in traffic["engine_groups"]),
+        "models": sorted({model for group in traffic["engine_groups"] for model in group["models"]}),
+        "warnings": traffic_warnings(traffic),
+    }
+
+
+def fill(cards: Iterable[Document]) -> tuple[float | None, str]:
+    """Return the used share of the serving cards' space and a text with the bytes, if they are known."""
+    serving = [card for card in cards if card["serving"]]
+    if not serving or not all(card["capacity_bytes"] for card in serving):
+        return None, ""
+    capacity = sum(card["capacity_bytes"] for card in serving)
+    used = sum(card["used_bytes"] for card in serving)
+    return used / capacity, f"{format_bytes(used)} of {format_bytes(capacity)} used"
+
+
+class Notice(NamedTuple):
+    """One entry of the list of what needs attention."""
+
+    label: str
+    text: str
+    remedy: str = ""
+
+
+def notices(status: Document) -> Iterator[Notice]:
+    """Yield the alarms, the errors, the checks that did not pass, and the notes of a status document."""
+    for alarm in status["alarms"]:
+        text = f"{alarm['subject']}: {alarm['text'].removeprefix(alarm['subject'] + ': ')}"
+        if alarm["name"] == STARTING:
+            yield Notice(STARTING, text)
+        else:
+            yield Notice(alarm["severity"], f"{alarm['name']} {text}", alarm["remedy"])
+    yield from (Notice("failed", error) for error in status["errors"])
+    for check in status["checks"]:
+        if label := {"failed": "failed", "warning": "note"}.get(check["result"]):
+            yield Notice(label, f"{check['name']}: {check['text']}", check["remedy"])
+    for peer in status["peers"]:
+        if peer["state"] == "connecting":
+            yield Notice("note", f"The gateway is connecting to the cards of {peer_text(peer)}.")
+    if status["gateways_unknown"]:
+        yield Notice("note", UNREACHABLE_UNKNOWN)
+    if status["traffic"]:
+        yield from (Notice("note", warning) for warning in status["traffic"]["warnings"])

@@ -1,0 +1,82 @@
+"""Lists a server's own cards, the remote cards of its gateway, and its peers. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from akv.v1 import cluster_pb2 as pb
+from akv.v1.dataplane_pb2 import CardStatus
+from controlplane.gateway.reporter import lasting_fault
+from controlplane.model.cards import Health
+from controlplane.model.nvme import MAX_CARD_LIMIT
+from controlplane.model.plan import PlannedCard
+from controlplane.server.card import Card, address_text
+from controlplane.server.components import Server
+from controlplane.server.health.peers import peer_state
+from controlplane.server.health.snapshot import CardState, Snapshot
+
+
+def list_cards(server: Server, snapshot: Snapshot) -> pb.ListCardsResponse:
+    plan = server.gateway.plan if server.gateway else None
+    planned = {card.serial: card for card in plan.cards} if plan else {}
+    response = pb.ListCardsResponse(
+        cluster_name=snapshot.host,
+        fingerprint=plan.fingerprint if plan else "",
+        card_limit=MAX_CARD_LIMIT,
+        peers=_peers(snapshot),
+    )
+    for number, (card, state) in enumerate(zip(server.cards, snapshot.cards, strict=True), start=1):
+        slot = planned[card.serial].slot if card.serial in planned else -1
+        places = [_own_place(card, state, snapshot)]
+        response.cards.add(
+            xdp_serial=card.serial, nqn=card.spec.nqn, join_seq=number, slot=slot, places=places
+        )
+    own = {card.serial for card in server.cards}
+    hosts = {serial: peer.host or peer.address for peer in response.peers for serial in peer.serials}
+    for remote in snapshot.connections:
+        if remote.serial not in own:
+            place = _remote_place(remote, planned.get(remote.serial), hosts.get(remote.serial))
+            response.cards.add(xdp_serial=remote.serial, slot=remote.slot, places=[place])
+    return response
+
+
+def _own_place(card: Card, state: CardState, snapshot: Snapshot) -> pb.CardPlace:
+    warnings = [f"{drive.name}: {drive.text}" for drive in state.drives if drive.warning]
+    return pb.CardPlace(
+        host=snapshot.host,
+        device=", ".join(drive.name for drive in state.drives),
+        drives={drive.name: drive.state for drive in state.drives},
+        addresses=map(address_text, card.addresses),
+        state="running" if card.running else "stopped",
+        health_xdp=Health.SICK if state.problem else Health.HEALTHY,
+        reason=state.problem or "; ".join(warnings),
+        check="checked",
+        in_use=True,
+    )
+
+
+def _remote_place(card: CardStatus, planned: PlannedCard | None, peer: str | None) -> pb.CardPlace:
+    """Describe a card as the gateway sees it. Outside a group of peers, the card's address names its host."""
+    reason = lasting_fault(card) or (planned and planned.reason) or ""
+    health = Health.HEALTHY if card.active else Health.SICK if reason else Health.UNKNOWN
+    return pb.CardPlace(
+        host=peer or (planned.paths[0].traddr if planned and planned.paths else ""),
+        addresses=[path.address for path in card.paths],
+        state="connecting" if health is Health.UNKNOWN else "",
+        health_xdp=health,
+        reason=reason,
+        check="checked",
+        in_use=True,
+    )
+
+
+def _peers(snapshot: Snapshot) -> Iterator[pb.ServerPeer]:
+    if snapshot.sharing is None:
+        return
+    for peer in snapshot.sharing.peers:
+        yield pb.ServerPeer(
+            address=peer.address,
+            host=peer.answer.host if peer.answer else snapshot.sharing.names.get(peer.address, ""),
+            state=peer_state(peer, snapshot.connections),
+            serials=[card.serial for card in peer.cards],
+        )
