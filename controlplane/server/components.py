@@ -104,7 +104,7 @@ class Server:
         clears: The changes to the saved clears, which the caller must save before it starts a process.
         peer_reads: The bytes that clients have read from each peer.
         reload_error: The reason why the latest reload was refused, or None.
-        gateway_grace: Until this deadline, the gateway is expected to be starting.
+        start_grace: Until this deadline, a process that has not failed and does not serve counts as starting.
 
     Raises:
         ServerError: The cgroup's memory limit is too low for the processes, or a card's address is unusable.
@@ -132,8 +132,7 @@ class Server:
         self.endpoint = Endpoint()
         self.gateway: Gateway | None = None
         self.reload_error: str | None = None
-        # A gateway learns of other hosts' cards only after the server has started.
-        self.gateway_grace = Deadline(0 if self.mode.is_self_contained and self.cards else HANG_SECONDS)
+        self.start_grace = Deadline(0)
         self._usage_lock = asyncio.Lock()
         # The endpoint's address while the user's settings name none.
         self._default_metrics: str | None = None
@@ -173,7 +172,7 @@ class Server:
             raise
         self.reload_error = None
         if needs_restart:
-            self.gateway_grace = Deadline(HANG_SECONDS)
+            self.start_grace = Deadline(HANG_SECONDS)
         configure_log(chosen, is_single_server=self.mode.is_self_contained)
         return needs_restart
 

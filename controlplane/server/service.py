@@ -18,7 +18,7 @@ from controlplane.base.tasks import cancel_and_wait, take_event, until_first
 from controlplane.gateway.server_paths import Movable
 from controlplane.server.api import serve_api
 from controlplane.server.card import CardHost
-from controlplane.server.child import Child
+from controlplane.server.child import HANG_SECONDS, Child
 from controlplane.server.components import Server, ServerOptions
 from controlplane.server.drives.access import DriveAccess
 from controlplane.server.drives.plan import CardSpec
@@ -81,6 +81,7 @@ async def _serve_once(
             serials = [*options.held_serials, *(card.serial for card in cards)]
             await CardHost(options.paths.card_records).forget_other_cards(serials)
         server = Server(cards, options)
+        server.start_grace = Deadline(_START_SECONDS)
         stack.push_async_callback(server.close)
         await configure_at_start(server)
         if server.discovery:
@@ -139,7 +140,11 @@ async def _reload_until_restart(server: Server, reload: asyncio.Event) -> None:
 
 async def _announce_and_monitor(server: Server, announce: Announce) -> None:
     """Announce that startup is complete, and then monitor the server until a full disk needs a restart."""
-    announce(server, await _wait_started(server))
+    snapshot = await _wait_started(server)
+    # A gateway learns of other hosts' cards only after the server has started.
+    awaits_cards = not snapshot.is_serving and not (server.mode.is_self_contained and server.cards)
+    server.start_grace = Deadline(HANG_SECONDS if awaits_cards else 0)
+    announce(server, snapshot)
     _notify_systemd()
     await until_first(monitor(server), _wait_blocked_restart(server))
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from controlplane.gateway.reporter import lasting_fault
 from controlplane.health.gateway_alarms import gateway_alarms
-from controlplane.model.alarms import SLOW, Alarm, drive_alarms
+from controlplane.model.alarms import SLOW, STARTING, Alarm, drive_alarms
 from controlplane.server.health.peers import sharing_alarms
 from controlplane.server.health.snapshot import CardState, GatewayState, Snapshot
 
@@ -42,7 +42,16 @@ def list_alarms(snapshot: Snapshot) -> list[Alarm]:
         alarms.append(
             Alarm("critical", "no-cards", snapshot.host, NOT_CACHING, remedy if alarms else LOG_REMEDY)
         )
+    if expected := [alarm for alarm in alarms if _is_due_to_start(alarm, snapshot.starting)]:
+        alarms = [alarm for alarm in alarms if alarm not in expected]
+        alarms.append(Alarm("warning", STARTING, snapshot.host, "the server is starting", "wait"))
     return sorted(alarms)
+
+
+def _is_due_to_start(alarm: Alarm, starting: Collection[str]) -> bool:
+    if alarm.name == "no-cards":
+        return bool(starting)
+    return alarm.name in ("gateway-down", "card-sick") and alarm.subject in starting
 
 
 def _card_alarms(card: CardState) -> Iterator[Alarm]:

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from akv.v1 import cluster_pb2 as pb
 from akv.v1.dataplane_pb2 import CardStatus
 from controlplane.gateway.reporter import lasting_fault
+from controlplane.model.alarms import STARTING
 from controlplane.model.cards import Health
 from controlplane.model.nvme import MAX_CARD_LIMIT
 from controlplane.model.plan import PlannedCard
@@ -42,7 +43,7 @@ def list_cards(server: Server, snapshot: Snapshot) -> pb.ListCardsResponse:
 
 def _own_place(card: Card, state: CardState, snapshot: Snapshot) -> pb.CardPlace:
     warnings = [f"{drive.name}: {drive.text}" for drive in state.drives if drive.warning]
-    return pb.CardPlace(
+    place = pb.CardPlace(
         host=snapshot.host,
         device=", ".join(drive.name for drive in state.drives),
         drives={drive.name: drive.state for drive in state.drives},
@@ -53,6 +54,10 @@ def _own_place(card: Card, state: CardState, snapshot: Snapshot) -> pb.CardPlace
         check="checked",
         in_use=True,
     )
+    if state.problem and card.serial in snapshot.starting:
+        place.state = STARTING
+        place.health_xdp = Health.UNKNOWN
+    return place
 
 
 def _remote_place(card: CardStatus, planned: PlannedCard | None, peer: str | None) -> pb.CardPlace:

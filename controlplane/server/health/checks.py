@@ -50,8 +50,9 @@ def check_server(server: Server, gateway: Gateway, snapshot: Snapshot) -> list[F
     findings += check_local_writes(cards)
     findings += check_encryption(server, snapshot)
     findings += _check_speed(server, gateway, cards)
-    findings.append(check_socket(Path(gateway.config.client_socket)))
-    return findings
+    socket = check_socket(Path(gateway.config.client_socket))
+    # A socket is missing while the gateway starts or is down. Otherwise it has the alarm socket-missing.
+    return [*findings, socket] if socket.result == "ok" else findings
 
 
 def check_socket(path: Path) -> Finding:

@@ -7,10 +7,11 @@ import re
 import time
 from collections.abc import Iterable
 
+from controlplane.base.backoff import Deadline
 from controlplane.base.logging import get_logger
 from controlplane.base.supervision import POLL_SECONDS
 from controlplane.health.assessment import assess
-from controlplane.model.alarms import Alarm
+from controlplane.model.alarms import STARTING, Alarm
 from controlplane.server.components import Server
 from controlplane.server.health.alarms import NOT_CACHING, list_alarms
 from controlplane.server.health.cards import list_cards
@@ -38,11 +39,12 @@ async def monitor(server: Server) -> None:
     """Keep the HTTP endpoint and the log up to date until cancelled."""
     alarm_log = AlarmLog()
     while True:
-        snapshot = await publish_state(server)
-        # A planned restart of the gateway must not log critical alarms, unless the restart takes too long.
-        gateway_is_up = snapshot.gateway is None or (snapshot.is_serving and not snapshot.gateway.problems)
-        if gateway_is_up or server.gateway_grace.expired:
-            alarm_log.update(list_alarms(snapshot), time.monotonic())
+        grace = server.start_grace
+        alarms = list_alarms(await publish_state(server))
+        if not any(alarm.name == STARTING for alarm in alarms):
+            alarm_log.update(alarms, time.monotonic())
+            if server.start_grace is grace:  # Otherwise, a reload has restarted the gateway meanwhile.
+                server.start_grace = Deadline(0)
         await asyncio.sleep(POLL_SECONDS)
 
 

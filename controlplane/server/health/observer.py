@@ -5,8 +5,11 @@ from __future__ import annotations
 import asyncio
 import socket
 import time
+from collections.abc import Sequence
 from dataclasses import replace
+from pathlib import Path
 
+from controlplane.gateway.server_paths import link_of_socket
 from controlplane.health.card_cli import ListedCard
 from controlplane.health.card_metrics import Reading
 from controlplane.health.gateway_alarms import gateway_version_alarms
@@ -22,6 +25,7 @@ _NO_ANSWER = "the process does not answer"
 
 async def observe(server: Server) -> Snapshot:
     """Return the server's state. The queries run concurrently, so that their timeouts do not add up."""
+    was_starting = not server.start_grace.expired
     listing = await server.card_host.listing()
     gateway, cards = await asyncio.gather(
         _observe_gateway(server.gateway),
@@ -37,6 +41,9 @@ async def observe(server: Server) -> Snapshot:
         alarms.append(Alarm("warning", "reload-failed", socket.gethostname(), server.reload_error, remedy))
     if change := server.options.unconfirmed:
         alarms.append(change_alarm(socket.gethostname(), change.token, change.loss))
+    starting = _not_failed(server, cards) if was_starting or not server.start_grace.expired else []
+    if server.gateway and gateway and not gateway.problems and not starting:
+        alarms += _socket_alarms(Path(server.gateway.config.client_socket))
     sharing = None
     if discovery := server.discovery:
         sharing = SharingState(
@@ -55,7 +62,24 @@ async def observe(server: Server) -> Snapshot:
         server.options.unavailable_drives,
         sharing,
         server.peer_reads.by_host(),
+        starting,
     )
+
+
+def _not_failed(server: Server, states: Sequence[CardState]) -> list[str]:
+    names = [part.name for part in server.gateway.parts if not part.last_failure] if server.gateway else []
+    for card, state in zip(server.cards, states, strict=True):
+        if not card.last_failure and not any(drive.failed for drive in state.drives):
+            names.append(card.serial)
+    return names
+
+
+def _socket_alarms(bound: Path) -> list[Alarm]:
+    """Return an alarm if the gateway's socket, or the link that engines on this host use, is gone."""
+    path = link_of_socket(bound) or bound
+    if path.is_socket():
+        return []
+    return [Alarm("warning", "socket-missing", str(path), "no new engine can connect", "restart akv serve")]
 
 
 async def _observe_gateway(gateway: Gateway | None) -> GatewayState | None:

@@ -76,6 +76,7 @@ class Snapshot:
         unavailable_drives: The named drives that no card includes, each with the reason.
         sharing: None unless the server runs with `--peers`.
         peer_read_bytes: The bytes that clients have read from current and former peers, by host name.
+        starting: While the server or its gateway starts, the serials and processes that have not failed.
     """
 
     host: str
@@ -86,6 +87,7 @@ class Snapshot:
     unavailable_drives: Mapping[Path, str] = field(default_factory=dict)
     sharing: SharingState | None = None
     peer_read_bytes: Mapping[str, int] = field(default_factory=dict)
+    starting: Sequence[str] = ()
 
     @property
     def connections(self) -> Sequence[dataplane_pb2.CardStatus]:

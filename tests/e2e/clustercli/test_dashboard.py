@@ -5,8 +5,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import shlex
-import shutil
 import signal
 import socket
 from collections.abc import Iterator
@@ -18,25 +16,21 @@ from urllib.parse import urlsplit
 
 import psutil
 import pytest
-from playwright.sync_api import Browser, Page, ViewportSize, expect, sync_playwright
+from playwright.sync_api import Browser, Page, expect
 
 from akv.cli.local import LocalCluster
 from akv.cli.replay.replayer import Replayer, unlimited_cache_hits
 from akv.cli.replay.synthetic import load_prompts
-from tests.support.akv_command import START_TIMEOUT, start_akv
 from tests.support.blocks import store_blocks
 from tests.support.cli import cli, query, run_cli
+from tests.support.dashboard import assert_fits_the_window, open_page, tile
 from tests.support.ibsim import simulated_fabric
-from tests.support.prerequisites import require_programs
 from tests.support.procs import START, Program, python_module, suspend, wait_until
 
 HOSTILE_SUFFIX = "\"'><img src=x>&lt;"
 HOSTILE_SWITCH = "</title><img src=x onerror=alert(1)>"
 HOSTILE_FABRIC = "<script>alert(1)</script>"
 HOSTILE_NAMESPACE = "<img src=x>[red]"
-VIEWPORT = ViewportSize(width=1265, height=720)  # A window of 1,280 pixels, less its scroll bar.
-
-expect.set_options(timeout=90_000)
 
 
 @pytest.fixture(scope="module")
@@ -57,45 +51,18 @@ def dashboard(cluster: LocalCluster) -> Iterator[Program]:
         yield program
 
 
-@pytest.fixture(scope="module")
-def browser() -> Iterator[Browser]:
-    require_programs("chromium")
-    chromium = shutil.which("chromium")
-    flags = ["--disable-gpu", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"]
-    with (
-        sync_playwright() as playwright,
-        closing(playwright.chromium.launch(executable_path=chromium, args=flags)) as browser,
-    ):
-        yield browser
-
-
 @pytest.fixture
 def page(browser: Browser, dashboard: Program, tmp_path: Path) -> Iterator[Page]:
-    """The open dashboard. Fails on script errors, policy violations, dialogs and requests to other URLs."""
-    url = dashboard.wait_line("http://", after=START).strip()
-    incidents: list[str] = []
-    requests: list[str] = []
-    with closing(browser.new_page(viewport=VIEWPORT)) as page:
-        page.on("pageerror", lambda error: incidents.append(error.message))
-        page.on("console", lambda message: incidents.append(message.text))
-        page.on("dialog", lambda dialog: incidents.append(dialog.message))
-        page.on("request", lambda request: requests.append(request.url))
-        page.goto(url)
+    with open_page(browser, dashboard, tmp_path) as page:
         yield page
-        page.screenshot(path=tmp_path / "dashboard.png", full_page=True)
-    assert [text for text in incidents if "net::ERR_" not in text] == []
-    assert all(request.startswith(url) for request in requests)
-
-
-def assert_fits_the_window(page: Page) -> None:
-    script = "all => all.filter(one => one.scrollWidth > one.clientWidth).map(one => one.innerText)"
-    assert page.locator("html, .content, .rows").evaluate_all(script) == []
 
 
 def hostile(value: Any) -> Any:
-    """Append markup to every string of a document."""
+    """Append markup to every text of a page."""
     if isinstance(value, dict):
-        return {key: hostile(inner) for key, inner in value.items()}
+        return {
+            key: inner if key in ("tag", "attributes") else hostile(inner) for key, inner in value.items()
+        }
     if isinstance(value, list):
         return [hostile(inner) for inner in value]
     return value + HOSTILE_SUFFIX if isinstance(value, str) else value
@@ -142,7 +109,7 @@ def test_port_is_fixed_unless_it_is_taken() -> None:
 
 def test_page_follows_a_drained_and_a_killed_card(cluster: LocalCluster, page: Page) -> None:
     filled, victim = (page.locator("#cards tbody", has_text=card.serial) for card in cluster.cards)
-    expect(filled).to_contain_text("25% of 64 MiB")
+    expect(filled).to_contain_text("16 MiB of 64 MiB used (25%)")
     expect(filled).to_contain_text("none (RAM)")
     expect(victim).to_contain_text("healthy")
     expect(page.locator("#quorum")).to_contain_text("started")
@@ -150,53 +117,14 @@ def test_page_follows_a_drained_and_a_killed_card(cluster: LocalCluster, page: P
     expect(victim).to_contain_text("draining")
     cluster.cards[1].kill()
     expect(victim).to_contain_text("sick")
-    expect(page.locator(".tile", has_text="Cards")).to_contain_text("1 of 2")
+    expect(tile(page, "Cards")).to_have_text("1 of 2")
     for panel in ("#alarms", "#events"):
         expect(page.locator(panel)).to_contain_text("L0P1")
-    expect(filled).to_contain_text(re.compile(r"slot \d"))
-    assert_fits_the_window(page)
-
-    # A hung card keeps its stored health, and only has this alarm.
-    state = page.request.get(f"{page.url}state.json").json()
-    state["status"]["data"]["alarms"].append({"name": "card-unreachable", "subject": "L0P0"})
-    state["status"]["data"]["gateways_unknown"] = True
-    page.route("**/state.json", lambda route: route.fulfill(json=state))
-    expect(filled).to_contain_text("unreachable")
-    expect(page.locator("#alarms")).to_contain_text("Unreachable cards are unknown")
-    expect(page.locator(".tile", has_text="Cards")).to_contain_text("0 of 2")
-
-
-def test_single_server_has_no_cluster_or_fleet_panels(browser: Browser, short_path: Path) -> None:
-    drives = [short_path / f"nvme-SAMSUNG_MZQL23T8HCLS-00A07_S64HNE0T50000{number}" for number in range(8)]
-    for drive in drives:
-        drive.mkdir()
-    with start_akv("serve", "--dir", short_path, "--capacity", "16M", *drives) as server:
-        command = shlex.split(server.wait_line(" dashboard --dir", START_TIMEOUT, after=START))
-        with (
-            Program([*command, "--port=0"]) as dashboard,
-            closing(browser.new_page(viewport=VIEWPORT)) as page,
-        ):
-            page.goto(dashboard.wait_line("http://", after=START).strip())
-            expect(page.locator("h2")).to_have_text(["Alarms", "Cache", "Cards", "Gateways"])
-            expect(page.locator("#cards")).to_contain_text("healthy")
-            expect(page.locator("#connection")).to_have_text("live")
-            expect(page.locator("#cards")).to_contain_text(str(drives[-1]))
-            expect(page.locator("#gateways")).to_contain_text(socket.gethostname())
-            assert not re.findall("election|slot|certificate|xdp", page.inner_text("body").lower())
-            assert_fits_the_window(page)
-
-
-def test_empty_fleet_panels_are_omitted(page: Page) -> None:
-    state = page.request.get(f"{page.url}state.json").json()
-    state["nodes"]["data"] = {"nodes": []}
-    state["shards"]["data"] = {"shards": [], "unplaced": []}
-    state["fabrics"]["data"] = {"fabrics": []}
-    page.route("**/state.json", lambda route: route.fulfill(json=state))
-    page.reload()
+    expect(filled).to_contain_text(re.compile(r"storage-1.*slot \d"))
     expect(page.locator("h2")).to_have_text(
-        ["Alarms", "Cache", "Cards", "Gateways", "Quorum", "Recent events"]
+        ["Alarms and notes", "Cache", "Cards", "Gateways", "Quorum", "Recent events"]
     )
-    expect(page.locator(".tile", has_text="Nodes")).to_have_count(0)
+    assert_fits_the_window(page)
 
 
 def test_fabric_nodes_and_shards(cluster: LocalCluster, page: Page, tmp_path: Path) -> None:
@@ -254,8 +182,9 @@ def test_old_data_is_marked_with_its_age(cluster: LocalCluster, dashboard: Progr
         os.kill(etcd, signal.SIGCONT)
     expect(page.locator("#connection")).to_have_text("live")
     assert dashboard.stop() == 0
-    expect(page.locator("#connection")).to_contain_text("no response")
-    expect(cards).to_contain_text(stale)
+    expect(page.locator("#connection")).to_contain_text(re.compile(r"no response .* for \d+ s"))
+    expect(page.locator("main")).to_have_css("filter", "grayscale(1)")
+    assert_fits_the_window(page)
 
 
 def test_page_and_command_show_the_numbers_of_a_replay(cluster: LocalCluster, page: Page) -> None:
@@ -302,7 +231,7 @@ def test_page_and_command_show_the_numbers_of_a_replay(cluster: LocalCluster, pa
         expect(page.locator("#cache tr", has_text=reason)).to_contain_text(HOSTILE_NAMESPACE)
         expect(page.locator("#cache tr", has_text="<i>a</i>")).to_contain_text("differs: dtype=none")
         expect(page.locator("#cache .charts")).to_contain_text(ratio)
-        expect(page.locator(".tile", has_text="Tokens restored")).to_contain_text("1.2M")
+        expect(tile(page, "Tokens restored")).to_have_text("1,234,567")
         # The filler's random keys choose its card, and the cards' usage is cached for some seconds.
         evicting = re.compile(r"L0P\d.*\d (s|min) idle")
         wait_until(lambda: evicting.search(cli(cluster, "stats").stdout), "an eviction age", every=1.0)

@@ -13,6 +13,7 @@ from akv.cli.status.screen import status_text
 from akv.v1 import cache_pb2
 from akv.v1 import cluster_pb2 as pb
 from clustercli.call import EXIT_FAILED, CallError
+from clustercli.render.health import status_document
 from clustercli.session import Output, Session
 from clustercli.target import Target
 
@@ -121,6 +122,38 @@ def test_screen_shows_the_memory_tier(gateways: list[cache_pb2.ConnectedGateway]
     health, screen = status(*others, traffic)
     assert health == "healthy"
     assert f"Memory:     {expected}\n" in screen
+
+
+@pytest.mark.parametrize(
+    ("places", "alarm", "state", "serving"),
+    [
+        ([], "", "missing", False),
+        ([pb.CardPlace(check="mismatch")], "", "mismatch", False),
+        ([pb.CardPlace(in_use=True, state="stopped")], "", "stopped", False),
+        ([pb.CardPlace(in_use=True, state="disabled")], "", "disabled", False),
+        ([pb.CardPlace(in_use=True, state="running", health_xdp=1)], "card-slow", "sick", False),
+        ([pb.CardPlace(in_use=True, state="running", health_xdp=2)], "", "unknown", True),
+        ([pb.CardPlace(in_use=True, state="running")], "card-unreachable", "unreachable", True),
+        ([pb.CardPlace(in_use=True, reason="slow")], "", "slow", True),
+        ([pb.CardPlace(check="duplicate"), pb.CardPlace(in_use=True)], "identity-conflict", "healthy", True),
+    ],
+)
+def test_state_of_a_card(places: list[pb.CardPlace], alarm: str, state: str, serving: bool) -> None:
+    listed = pb.ListCardsResponse()
+    listed.cards.add(xdp_serial="GOOD").places.add(in_use=True)
+    listed.cards.add(xdp_serial="CARD", places=places)
+    alarms = pb.ListAlarmsResponse(alarms=[pb.Alarm(name=alarm, subject="CARD")] if alarm else [])
+    document = status_document({"alarms": alarms, "cards": listed}, [])
+    card = document["cards"][-1 if state == "healthy" else 0]
+    assert (card["serial"], card["state"], card["serving"]) == ("CARD", state, serving)
+    assert document["health"] == "degraded"
+
+
+def test_starting_server_is_not_critical() -> None:
+    alarms = pb.ListAlarmsResponse(alarms=[pb.Alarm(name="starting", severity="warning", subject="gpu-1")])
+    health, screen = status(*full_cache(1, sick=1), alarms)
+    assert health == "starting"
+    assert "STARTING gpu-1" in screen
 
 
 def test_unknown_is_not_healthy() -> None:

@@ -58,6 +58,21 @@ def test_alarms_and_readiness(
     assert state.is_serving == ("no-cards" not in expected)
 
 
+@pytest.mark.parametrize(
+    ("starting", "expected"),
+    [
+        (["akv-dataplane", "B"], ["starting"]),
+        (["akv-dataplane"], ["card-sick", "starting"]),
+        (["B"], ["gateway-down", "starting"]),
+        ([], ["gateway-down", "no-cards", "card-sick"]),
+    ],
+)
+def test_a_start_replaces_only_the_alarms_that_it_explains(starting: list[str], expected: list[str]) -> None:
+    state = replace(snapshot([SICK], GatewayState({"akv-dataplane": "no answer"})), starting=starting)
+    assert [alarm.name for alarm in list_alarms(state)] == expected
+    assert not state.is_ready
+
+
 def test_each_dropped_drive_has_one_series() -> None:
     names = ["/dev/nvme1n1", '/mnt/a "quoted" name']
     drives = [
