@@ -112,12 +112,14 @@ def _panels(
     series = {card["name"]: card for card in traffic["cards"]} if traffic and status["traffic"] else None
     own = [card for card in status["cards"] if not card["remote"]]
     remote = [card for card in status["cards"] if card["remote"]]
+    in_cluster = "members" in data and "cards" in data
+    slots = {card.xdp_serial: card.slot for card in data["cards"].cards} if in_cluster else {}
     yield "alarms", "alarms", _alarms(status)
     yield "cache", "traffic", _cache(traffic, run_command) if traffic else ("Cache", None, [])
     if own or not remote:
-        yield "cards", "cards", _cards("Cards", own, series, has_slots="members" in data)
+        yield "cards", "cards", _cards("Cards", own, series, slots)
     if remote:
-        yield "remote-cards", "cards", _cards("Remote cards", remote, series, has_slots=False)
+        yield "remote-cards", "cards", _cards("Remote cards", remote, series, slots)
     if traffic:
         yield "gateways", "traffic", _gateways(traffic)
     if "members" in data:
@@ -185,7 +187,7 @@ def _text_table(detail: Document) -> Element:
     return table([heading.capitalize() for heading in detail["headings"]], detail["rows"])
 
 
-def _cards(title: str, cards: list[Document], series: Document | None, *, has_slots: bool) -> Panel:
+def _cards(title: str, cards: list[Document], series: Document | None, slots: Mapping[str, int]) -> Panel:
     """`series` has the traffic by serial, and is None while the traffic is unknown."""
     rows = []
     for card in cards:
@@ -193,8 +195,9 @@ def _cards(title: str, cards: list[Document], series: Document | None, *, has_sl
         states = [badge(card["state"]), card["draining"] and badge("draining")]
         no_traffic = ["unknown" if series is None else "-"] * len(MEASURES)
         measures = _measures(series[card["serial"]]) if series and card["serial"] in series else no_traffic
-        slot = "no slot" if card["slot"] < 0 else f"slot {card['slot']}"
-        location = f"{slot} · {card['device']}" if has_slots else card["device"]
+        location = card["device"]
+        if (slot := slots.get(card["serial"])) is not None:
+            location = f"{'no slot' if slot < 0 else f'slot {slot}'} · {location}"
         rows.append([name, states, *measures, *_usage(card), [card["reason"], small(location)]])
     share, amount = fill(cards)
     space = Tile(f"Fill of {title.lower()}", "unknown" if share is None else f"{share:.0%}", amount)

@@ -27,7 +27,6 @@ class CardHealth:
     reason: str
     device: str
     drives: dict[str, str]
-    slot: int
     draining: bool
 
 
@@ -71,7 +70,6 @@ def _assess_card(card: pb.RegisteredCard, alarms: Alarms) -> CardHealth:
         reason=reason,
         device=place.device,
         drives=dict(sorted(place.drives.items())),
-        slot=card.slot,
         draining=card.draining,
     )
 
