@@ -8,7 +8,7 @@ import re
 import signal
 import socket
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, redirect_stdout
+from contextlib import ExitStack, contextmanager, redirect_stdout, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -48,8 +48,11 @@ class Server:
         return akv_client.connect(self.directory / "gateway.sock", namespace="test", timeout=60)
 
     def child(self, argument: str) -> psutil.Process | None:
-        children = psutil.Process(self.program.pid).children()
-        return next((child for child in children if argument in child.cmdline()), None)
+        for child in psutil.Process(self.program.pid).children():
+            with suppress(psutil.NoSuchProcess):  # A starting server runs short-lived commands.
+                if argument in child.cmdline():
+                    return child
+        return None
 
     def expect_health(self, page: Page, health: str) -> None:
         expect(tile(page, "Health")).to_have_text(health)
