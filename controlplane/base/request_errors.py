@@ -12,6 +12,7 @@ class RequestError(Exception):
     """A request failed. The message is sent to the caller and should name the cause and the fix."""
 
     code = grpc.StatusCode.FAILED_PRECONDITION
+    host: str | None = None  # The host that rejected the request, if that is another host.
 
 
 class InvalidRequest(RequestError):

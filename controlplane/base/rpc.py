@@ -13,7 +13,7 @@ import grpc
 from google.protobuf.descriptor import ServiceDescriptor
 from google.protobuf.message_factory import GetMessageClass
 
-from controlplane.base.request_errors import HOST_METADATA, RequestError
+from controlplane.base.request_errors import HOST_METADATA, DeadlineExceeded, RequestError
 
 # Error messages may quote the request, and gRPC limits the size of trailers.
 _MAX_ERROR_LENGTH = 2000
@@ -69,10 +69,11 @@ class Service:
             async with asyncio.timeout(limit):
                 return await method.handle(Call(request, context, limit))
         except RequestError as error:
-            code, message = error.code, str(error)
+            failure = error
         except TimeoutError:
-            code, message = grpc.StatusCode.DEADLINE_EXCEEDED, f"timed out after {limit:.1f} s; try again"
-        return await context.abort(code, _truncate(message), ((HOST_METADATA, self.host),))
+            failure = DeadlineExceeded(f"timed out after {limit:.1f} s; try again")
+        metadata = ((HOST_METADATA, failure.host or self.host),)
+        return await context.abort(failure.code, _truncate(str(failure)), metadata)
 
 
 def _truncate(message: str) -> str:

@@ -6,18 +6,16 @@ import asyncio
 import os
 import socket
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import asdict
-from operator import methodcaller
-from typing import Any
 
 import grpc
-from google.protobuf.message import Message
 
 from akv.v1 import cache_pb2
 from akv.v1 import cluster_pb2 as pb
-from controlplane.base.request_errors import HOST_METADATA, RequestError, Unavailable
+from controlplane.base.request_errors import Unavailable
+from controlplane.base.rpc import Call, Method, Service
 from controlplane.base.unix_sockets import unix_target
 from controlplane.server.components import Server
 from controlplane.server.gateway import Gateway
@@ -28,6 +26,7 @@ from controlplane.server.health.observer import observe
 from controlplane.server.namespaces import clear_namespace, list_namespaces
 
 _MAX_CALLS = 32
+_CALL_SECONDS = 120.0
 _REPORT_SECONDS = 1.0
 
 
@@ -35,9 +34,9 @@ class _Handlers:
     def __init__(self, server: Server, gateway: Gateway) -> None:
         self._server = server
         self._gateway = gateway
-        self._host = socket.gethostname()
+        self.host = socket.gethostname()
 
-    async def get_traffic(self, _request: Message, _context: Any) -> cache_pb2.GetTrafficResponse:
+    async def get_traffic(self, _call: Call) -> cache_pb2.GetTrafficResponse:
         with suppress(TimeoutError):  # After a timeout, the response has the previous report and its age.
             await asyncio.wait_for(self._gateway.report(), _REPORT_SECONDS)
         traffic = self._gateway.reports.traffic(time.monotonic())
@@ -45,21 +44,19 @@ class _Handlers:
             traffic.from_peers.CopyFrom(self._server.peer_reads.summary(traffic.cluster.total.read_bytes))
         return traffic
 
-    async def list_namespaces(self, _request: Message, _context: Any) -> cache_pb2.ListNamespacesResponse:
+    async def list_namespaces(self, _call: Call) -> cache_pb2.ListNamespacesResponse:
         namespaces = await list_namespaces(self._gateway, self._server.discovery)
         return cache_pb2.ListNamespacesResponse(namespaces=namespaces.values())
 
-    async def clear_namespace(
-        self, request: cache_pb2.ClearNamespaceRequest, _context: Any
-    ) -> cache_pb2.ClearNamespaceResponse:
+    async def clear_namespace(self, call: Call) -> cache_pb2.ClearNamespaceResponse:
         if self._server.options.has_later_files:
             raise Unavailable(
                 "nothing was cleared, because a later release wrote this server's files; run it"
             )
-        namespace = await clear_namespace(self._gateway, self._server.discovery, request.name)
+        namespace = await clear_namespace(self._gateway, self._server.discovery, call.request.name)
         return cache_pb2.ClearNamespaceResponse(namespace=namespace)
 
-    async def get_card_usage(self, _request: Message, _context: Any) -> pb.GetCardUsageResponse:
+    async def get_card_usage(self, _call: Call) -> pb.GetCardUsageResponse:
         own, status = await asyncio.gather(self._server.usage(), self._gateway.status())
         response = pb.GetCardUsageResponse(cards=own)
         serials = {card.xdp_serial for card in own}
@@ -74,21 +71,23 @@ class _Handlers:
                 usage.error = "the gateway cannot use the card"
         return response
 
-    async def list_alarms(self, _request: Message, _context: Any) -> pb.ListAlarmsResponse:
+    async def list_alarms(self, _call: Call) -> pb.ListAlarmsResponse:
         alarms = list_alarms(await observe(self._server))
         response = pb.ListAlarmsResponse(age_seconds=0)
         for alarm in alarms:
             response.alarms.add(**asdict(alarm))
         return response
 
-    async def check_host(self, request: pb.CheckHostRequest, context: Any) -> pb.CheckHostResponse:
-        if request.via_host:
-            await context.abort(grpc.StatusCode.UNIMPLEMENTED, "only a cluster host can probe other hosts")
+    async def check_host(self, call: Call) -> pb.CheckHostResponse:
+        if call.request.via_host:
+            await call.context.abort(
+                grpc.StatusCode.UNIMPLEMENTED, "only a cluster host can probe other hosts"
+            )
         findings = check_server(self._server, self._gateway, await observe(self._server))
         checks = [pb.HostCheck(**asdict(finding)) for finding in findings]
-        return pb.CheckHostResponse(host=self._host, checks=checks)
+        return pb.CheckHostResponse(host=self.host, checks=checks)
 
-    async def list_cards(self, _request: Message, _context: Any) -> pb.ListCardsResponse:
+    async def list_cards(self, _call: Call) -> pb.ListCardsResponse:
         return list_cards(self._server, await observe(self._server))
 
 
@@ -101,22 +100,19 @@ async def serve_api(server: Server, gateway: Gateway) -> AsyncIterator[None]:
     restricted to the server's user and root.
     """
     handlers = _Handlers(server, gateway)
-    cache = {"GetTraffic": _unary(handlers.get_traffic, cache_pb2.GetTrafficRequest)}
+    cache = {"GetTraffic": Method(_CALL_SECONDS, handlers.get_traffic)}
     if server.mode.is_self_contained:
-        cache["ClearNamespace"] = _unary(handlers.clear_namespace, cache_pb2.ClearNamespaceRequest)
-        cache["ListNamespaces"] = _unary(handlers.list_namespaces, cache_pb2.ListNamespacesRequest)
+        cache["ClearNamespace"] = Method(_CALL_SECONDS, handlers.clear_namespace)
+        cache["ListNamespaces"] = Method(_CALL_SECONDS, handlers.list_namespaces)
     operator = {
-        "CheckHost": _unary(handlers.check_host, pb.CheckHostRequest),
-        "GetCardUsage": _unary(handlers.get_card_usage, pb.GetCardUsageRequest),
-        "ListAlarms": _unary(handlers.list_alarms, pb.ListAlarmsRequest),
-        "ListCards": _unary(handlers.list_cards, pb.ListCardsRequest),
+        "CheckHost": Method(_CALL_SECONDS, handlers.check_host),
+        "GetCardUsage": Method(_CALL_SECONDS, handlers.get_card_usage),
+        "ListAlarms": Method(_CALL_SECONDS, handlers.list_alarms),
+        "ListCards": Method(_CALL_SECONDS, handlers.list_cards),
     }
-    # Use generic handlers, because the generated servicers log a traceback for each unimplemented call.
-    services = [
-        grpc.method_handlers_generic_handler("akv.v1.CacheService", cache),
-        grpc.method_handlers_generic_handler("akv.v1.OperatorService", operator),
-    ]
-    api = grpc.aio.server(handlers=services, maximum_concurrent_rpcs=_MAX_CALLS)
+    api = grpc.aio.server(maximum_concurrent_rpcs=_MAX_CALLS)
+    Service(cache_pb2.DESCRIPTOR.services_by_name["CacheService"], handlers.host, cache).register(api)
+    Service(pb.DESCRIPTOR.services_by_name["OperatorService"], handlers.host, operator).register(api)
     path = server.paths.api_socket
     api.add_secure_port(unix_target(str(path)), grpc.local_server_credentials(grpc.LocalConnectionType.UDS))
     await api.start()
@@ -126,13 +122,3 @@ async def serve_api(server: Server, gateway: Gateway) -> AsyncIterator[None]:
         yield
     finally:
         await api.stop(None)
-
-
-def _unary(method: Callable[..., Any], request: type[Message]) -> grpc.RpcMethodHandler[Any, Any]:
-    async def handle(message: Message, context: Any) -> Any:
-        try:
-            return await method(message, context)
-        except RequestError as error:
-            await context.abort(error.code, str(error), ((HOST_METADATA, socket.gethostname()),))
-
-    return grpc.unary_unary_rpc_method_handler(handle, request.FromString, methodcaller("SerializeToString"))

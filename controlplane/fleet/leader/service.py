@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 
 import grpc
 
-from akv.v1 import agent_pb2_grpc, fleet_pb2_grpc
+from akv.v1 import agent_pb2_grpc
 from controlplane.base.backoff import Clock
 from controlplane.base.logging import get_logger
 from controlplane.etcd.election import ElectionState, LeadershipLost
@@ -25,7 +25,6 @@ from controlplane.model.events import RecordEvent
 
 POLL_SECONDS = 0.2
 AGENT_SERVICE = "akv.v1.AgentService"
-FLEET_SERVICE = "akv.v1.FleetService"
 
 _REVOKED = DisconnectReason(grpc.StatusCode.PERMISSION_DENIED, "the certificates of this node were revoked")
 
@@ -85,15 +84,11 @@ class Fleet:
     @property
     def registrations(self) -> Sequence[Callable[[grpc.aio.Server], str]]:
         """Functions that each add one service to a gRPC server and return its name."""
-        return [self.register_agents, self.register_api]
+        return [self.register_agents, self._api.service().register]
 
     def register_agents(self, server: grpc.aio.Server) -> str:
         agent_pb2_grpc.add_AgentServiceServicer_to_server(self._agents, server)
         return AGENT_SERVICE
-
-    def register_api(self, server: grpc.aio.Server) -> str:
-        fleet_pb2_grpc.add_FleetServiceServicer_to_server(self._api, server)
-        return FLEET_SERVICE
 
     async def run(self, election: Callable[[], ElectionState], record_event: RecordEvent) -> None:
         """Serve as the fleet's leader whenever this host leads the cluster, until cancelled.

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar, cast
+from functools import partial
+from typing import Any
 
 import grpc
 
@@ -17,6 +17,7 @@ from controlplane.base.request_errors import (
     Unauthenticated,
     Unavailable,
 )
+from controlplane.base.rpc import Call, Method, Service
 from controlplane.etcd.errors import StoreError
 from controlplane.fleet.leader.agents.requests import MAX_TEST_SECONDS, fabric_test_deadline
 from controlplane.fleet.leader.api.operations import Operations
@@ -36,8 +37,31 @@ AGENT_REQUEST_SECONDS = 200.0
 # request to the agents therefore times out first, with an error that identifies the unresponsive node.
 DEADLINE_MARGIN_SECONDS = 10.0
 
-R = TypeVar("R")
-Work = Callable[[Operations, Any], Awaitable[R]]
+TEST_RAIL_SECONDS = fabric_test_deadline(MAX_TEST_SECONDS) + DEADLINE_MARGIN_SECONDS
+
+Work = Callable[[Operations, Any], Awaitable[object]]
+
+_METHODS: dict[str, tuple[float, Work]] = {
+    "ListNodes": (READ_SECONDS, lambda ops, request: ops.list_nodes()),
+    "GetNode": (READ_SECONDS, lambda ops, request: ops.get_node(request.node_id)),
+    "GetLogs": (CHANGE_SECONDS, Operations.get_logs),
+    "ListShards": (READ_SECONDS, lambda ops, request: ops.list_shards(request.model)),
+    "ApplyModel": (CHANGE_SECONDS, lambda ops, request: ops.apply_model(request.model)),
+    "GetModels": (READ_SECONDS, lambda ops, request: ops.get_models(request.name)),
+    "DeleteModel": (CHANGE_SECONDS, lambda ops, request: ops.delete_model(request.name)),
+    "ScaleModel": (CHANGE_SECONDS, lambda ops, request: ops.scale_model(request.name, request.replicas)),
+    "DrainNode": (CHANGE_SECONDS, lambda ops, request: ops.drain_node(request.node_id, undo=request.undo)),
+    "SetEngines": (CHANGE_SECONDS, Operations.set_engines),
+    "RemoveNodeWeights": (AGENT_REQUEST_SECONDS, Operations.remove_weights),
+    "ForgetNode": (CHANGE_SECONDS, lambda ops, request: ops.forget_node(request.node_id)),
+    "ScanFabric": (AGENT_REQUEST_SECONDS, lambda ops, request: ops.fabric.scan(request)),
+    "RescanFabrics": (AGENT_REQUEST_SECONDS, lambda ops, request: ops.fabric.rescan()),
+    "ListFabrics": (READ_SECONDS, lambda ops, request: ops.fabric.describe(request.name)),
+    "ForgetFabric": (AGENT_REQUEST_SECONDS, lambda ops, request: ops.fabric.forget(request.name)),
+    "CheckNode": (AGENT_REQUEST_SECONDS, lambda ops, request: ops.check_node(request.node_id)),
+    "PairRails": (READ_SECONDS, lambda ops, request: ops.fabric.pair(request)),
+    "TestRail": (TEST_RAIL_SECONDS, lambda ops, request: ops.fabric.test(request)),
+}
 
 
 class Forwarder:
@@ -72,16 +96,7 @@ class Forwarder:
             await channel.close()
 
 
-def _handler(seconds: float, work: Work[Any]) -> Any:
-    """Build a gRPC handler that runs `work` with a timeout of `seconds`."""
-
-    async def method(servicer: FleetServicer, request: Any, context: Any) -> Any:
-        return await servicer._run(request, context, seconds, work)
-
-    return method
-
-
-class FleetServicer(fleet_pb2_grpc.FleetServiceServicer):
+class FleetServicer:
     """Authorizes operator calls and runs them on the leader.
 
     Args:
@@ -107,66 +122,36 @@ class FleetServicer(fleet_pb2_grpc.FleetServiceServicer):
         self._forwarder = forwarder
         self._require_identity = require_identity
 
-    ListNodes = _handler(READ_SECONDS, lambda ops, request: ops.list_nodes())
-    GetNode = _handler(READ_SECONDS, lambda ops, request: ops.get_node(request.node_id))
-    GetLogs = _handler(CHANGE_SECONDS, Operations.get_logs)
-    ListShards = _handler(READ_SECONDS, lambda ops, request: ops.list_shards(request.model))
-    ApplyModel = _handler(CHANGE_SECONDS, lambda ops, request: ops.apply_model(request.model))
-    GetModels = _handler(READ_SECONDS, lambda ops, request: ops.get_models(request.name))
-    DeleteModel = _handler(CHANGE_SECONDS, lambda ops, request: ops.delete_model(request.name))
-    ScaleModel = _handler(
-        CHANGE_SECONDS, lambda ops, request: ops.scale_model(request.name, request.replicas)
-    )
-    DrainNode = _handler(
-        CHANGE_SECONDS, lambda ops, request: ops.drain_node(request.node_id, undo=request.undo)
-    )
-    SetEngines = _handler(CHANGE_SECONDS, Operations.set_engines)
-    RemoveNodeWeights = _handler(AGENT_REQUEST_SECONDS, Operations.remove_weights)
-    ForgetNode = _handler(CHANGE_SECONDS, lambda ops, request: ops.forget_node(request.node_id))
-    ScanFabric = _handler(AGENT_REQUEST_SECONDS, lambda ops, request: ops.fabric.scan(request))
-    RescanFabrics = _handler(AGENT_REQUEST_SECONDS, lambda ops, request: ops.fabric.rescan())
-    ListFabrics = _handler(READ_SECONDS, lambda ops, request: ops.fabric.describe(request.name))
-    ForgetFabric = _handler(AGENT_REQUEST_SECONDS, lambda ops, request: ops.fabric.forget(request.name))
-    CheckNode = _handler(AGENT_REQUEST_SECONDS, lambda ops, request: ops.check_node(request.node_id))
-    PairRails = _handler(READ_SECONDS, lambda ops, request: ops.fabric.pair(request))
+    def service(self) -> Service:
+        methods = {
+            name: Method(seconds, partial(self._run, name, work))
+            for name, (seconds, work) in _METHODS.items()
+        }
+        return Service(pb.DESCRIPTOR.services_by_name["FleetService"], self._host, methods)
 
-    async def TestRail(self, request: Any, context: Any) -> pb.TestRailResponse:
-        limit = fabric_test_deadline(min(request.seconds, MAX_TEST_SECONDS)) + DEADLINE_MARGIN_SECONDS
-        return await self._run(request, context, limit, lambda ops, request: ops.fabric.test(request))
-
-    async def _run(self, request: Any, context: Any, seconds: float, work: Work[R]) -> R:
-        """Run or forward a call within `seconds` or the caller's deadline, and map errors to gRPC status."""
-        remaining = context.time_remaining()
-        limit = seconds if remaining is None else min(seconds, remaining)
-        rejected_by = self._host
+    async def _run(self, name: str, work: Work, call: Call) -> object:
+        self._authorize(call.context)
+        if (term := self._term()) is None:
+            return await self._forward(name, call)
         try:
-            self._authorize(context)
-            async with asyncio.timeout(limit):
-                term = self._term()
-                if term is not None:
-                    return await work(Operations(term, self._host), request)
-                return cast(R, await self._forward(request, context, limit))
-        except RequestError as error:
-            code, details = error.code, str(error)
+            return await work(Operations(term, self._host), call.request)
         except StoreError as error:
-            code, details = grpc.StatusCode.UNAVAILABLE, f"etcd: {error}; retry"
-        except grpc.aio.AioRpcError as error:
-            code, details = error.code(), error.details() or ""
-            # Older releases of grpcio have a Metadata class that dict() cannot read as a mapping.
-            metadata = dict(iter(error.trailing_metadata() or ()))
-            rejected_by = str(metadata.get(HOST_METADATA, self._leader_api()))
-        except TimeoutError:
-            code, details = grpc.StatusCode.DEADLINE_EXCEEDED, f"timed out after {limit:.1f} s; retry"
-        await context.abort(code, details, ((HOST_METADATA, rejected_by),))
-        raise AssertionError("abort always raises")
+            raise Unavailable(f"etcd: {error}; retry") from error
 
-    async def _forward(self, request: Any, context: Any, seconds: float) -> Any:
-        if any(key == FORWARDED_METADATA for key, _ in context.invocation_metadata()):
+    async def _forward(self, name: str, call: Call) -> object:
+        if any(key == FORWARDED_METADATA for key, _ in call.context.invocation_metadata()):
             raise Unavailable(
                 f"{self._host} is not the leader: retry in a few seconds, or see clustercli alarms"
             )
-        method = type(request).__name__.removesuffix("Request")  # buf lint enforces this naming
-        return await self._forwarder.call(self._leader_api(), method, request, seconds)
+        try:
+            return await self._forwarder.call(self._leader_api(), name, call.request, call.seconds)
+        except grpc.aio.AioRpcError as error:
+            rejection = RequestError(error.details() or "")
+            rejection.code = error.code()
+            # Older releases of grpcio have a Metadata class that dict() cannot read as a mapping.
+            metadata = dict(iter(error.trailing_metadata() or ()))
+            rejection.host = str(metadata.get(HOST_METADATA, self._leader_api()))
+            raise rejection from error
 
     def _authorize(self, context: Any) -> None:
         """Require an admin or host certificate. Hosts are allowed because they forward admins' calls."""
