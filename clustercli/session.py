@@ -14,20 +14,10 @@ from typing import Annotated, Any, ClassVar
 
 import typer
 from google.protobuf.message import Message
+from google.protobuf.message_factory import GetMessageClass
 from rich.console import Console, RenderableType
 
-from akv.v1 import (
-    cache_pb2,
-    cache_pb2_grpc,
-    cluster_pb2,
-    cluster_pb2_grpc,
-    fleet_pb2,
-    fleet_pb2_grpc,
-    pki_pb2,
-    pki_pb2_grpc,
-    recovery_pb2,
-    recovery_pb2_grpc,
-)
+from akv.v1 import cache_pb2, cluster_pb2, fleet_pb2, pki_pb2, recovery_pb2
 from clustercli.call import EXIT_FAILED, CallError, connect
 from clustercli.output import escape_controls, escape_document, to_document
 from clustercli.render.status import banner
@@ -38,16 +28,10 @@ CHECK_SECONDS = 90.0
 WRITE_SECONDS = 120.0
 PIPE_COLUMNS = 240
 
-# Request type -> (stub class, method name). `buf lint` ensures that no two RPCs share a request type.
+# `buf lint` ensures that no two RPCs share a request type.
 _RPC_BY_REQUEST = {
-    method.input_type.full_name: (getattr(stubs, f"{service.name}Stub"), method.name)
-    for messages, stubs in (
-        (cache_pb2, cache_pb2_grpc),
-        (cluster_pb2, cluster_pb2_grpc),
-        (fleet_pb2, fleet_pb2_grpc),
-        (pki_pb2, pki_pb2_grpc),
-        (recovery_pb2, recovery_pb2_grpc),
-    )
+    method.input_type: method
+    for messages in (cache_pb2, cluster_pb2, fleet_pb2, pki_pb2, recovery_pb2)
     for service in messages.DESCRIPTOR.services_by_name.values()
     for method in service.methods
 }
@@ -56,14 +40,6 @@ _RPC_BY_REQUEST = {
 class Output(StrEnum):
     TABLE = "table"
     JSON = "json"
-
-
-@dataclass(frozen=True, slots=True)
-class Watch:
-    """The --watch and --every options."""
-
-    enabled: bool
-    interval_seconds: float
 
 
 Yes = Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")]
@@ -97,10 +73,12 @@ class Session:
         Raises:
             CallError: The host was unreachable or returned an error.
         """
-        service, method = _RPC_BY_REQUEST[request.DESCRIPTOR.full_name]
+        method = _RPC_BY_REQUEST[request.DESCRIPTOR]
+        path = f"/{method.containing_service.full_name}/{method.name}"
+        parse = GetMessageClass(method.output_type).FromString
         timeout = self.timeout or seconds
         with connect(self.target, timeout, action) as channel:
-            return getattr(service(channel), method)(request, timeout=timeout)
+            return channel.unary_unary(path, type(request).SerializeToString, parse)(request, timeout=timeout)
 
     def fetch(self, action: str, request: Message, seconds: float = READ_SECONDS) -> dict[str, Any]:
         """Make a `call`, and return its response as a document."""
@@ -150,13 +128,14 @@ class Session:
         self,
         fetch: Callable[[], dict[str, Any]],
         table: Callable[[dict[str, Any]], RenderableType],
-        watch: Watch,
+        watch: bool,
+        every: float,
     ) -> None:
-        """Fetch and `view` a document once, or repeatedly with --watch.
+        """Fetch and `view` a document once, or with `watch` at intervals of `every` seconds.
 
         While watching, errors are printed and retried, and JSON output is one document per line.
         """
-        if not watch.enabled:
+        if not watch:
             return self.view(fetch(), table)
         with contextlib.suppress(KeyboardInterrupt):
             while True:
@@ -166,7 +145,7 @@ class Session:
                     typer.echo(escape_controls(f"{self.program}: {error}"), err=True)
                 else:
                     self._refresh({**document, "status": self.status()}, table)
-                time.sleep(watch.interval_seconds)
+                time.sleep(every)
 
     def _refresh(self, document: dict[str, Any], table: Callable[[dict[str, Any]], RenderableType]) -> None:
         if self.output is Output.JSON:

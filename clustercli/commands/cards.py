@@ -12,7 +12,7 @@ from clustercli.groups import new_group
 from clustercli.output import to_document
 from clustercli.render import cache as render_cache
 from clustercli.render import cluster as render_cluster
-from clustercli.session import WRITE_SECONDS, Watch, WatchEvery, WatchFlag, session_of
+from clustercli.session import WRITE_SECONDS, WatchEvery, WatchFlag, session_of
 from controlplane.model.nvme import DEFAULT_CARD_LIMIT, MAX_CARD_LIMIT
 
 
@@ -30,7 +30,7 @@ def cards(context: typer.Context, watch: WatchFlag = False, every: WatchEvery = 
         return
     session = session_of(context)
     fetch = partial(session.fetch, "cards", cluster_pb2.ListCardsRequest())
-    session.present(fetch, render_cluster.cards_table, Watch(watch, every))
+    session.present(fetch, render_cluster.cards_table, watch, every)
 
 
 def drain(
@@ -47,7 +47,7 @@ def drain(
     session = session_of(context)
     session.call("cards drain", cache_pb2.DrainCardRequest(xdp_serial=serial, undo=undo), WRITE_SECONDS)
     fetch = partial(session.fetch, "cards drain", cache_pb2.GetDrainRequest(xdp_serial=serial))
-    session.present(fetch, render_cache.drain_text, Watch(watch, every))
+    session.present(fetch, render_cache.drain_text, watch, every)
 
 
 def forget(
@@ -93,4 +93,4 @@ def plan(
     """Show the slot plan and its hash (fingerprint), as gateways compute them from the registered cards."""
     session = session_of(context)
     fetch = partial(session.fetch, "plan", cluster_pb2.ShowPlanRequest(num_dbs=num_dbs))
-    session.present(fetch, render_cluster.plan_table, Watch(watch, every))
+    session.present(fetch, render_cluster.plan_table, watch, every)

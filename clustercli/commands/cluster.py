@@ -8,7 +8,7 @@ import typer
 
 from akv.v1 import cluster_pb2
 from clustercli.render import cluster as render_cluster
-from clustercli.session import WRITE_SECONDS, Watch, WatchEvery, WatchFlag, session_of
+from clustercli.session import WRITE_SECONDS, WatchEvery, WatchFlag, session_of
 
 
 def register(app: typer.Typer) -> None:
@@ -94,7 +94,7 @@ def get_cluster(context: typer.Context, watch: WatchFlag = False, every: WatchEv
         response = session.call("get_cluster", request)
         return render_cluster.cluster_document(response)
 
-    session.present(fetch, render_cluster.cluster_table, Watch(watch, every))
+    session.present(fetch, render_cluster.cluster_table, watch, every)
 
 
 def get_members(context: typer.Context, watch: WatchFlag = False, every: WatchEvery = 2.0) -> None:
@@ -106,4 +106,4 @@ def get_members(context: typer.Context, watch: WatchFlag = False, every: WatchEv
         response = session.call("get_members", request)
         return render_cluster.members_document(response)
 
-    session.present(fetch, render_cluster.members_table, Watch(watch, every))
+    session.present(fetch, render_cluster.members_table, watch, every)

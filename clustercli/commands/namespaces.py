@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
@@ -11,7 +11,7 @@ from akv.v1 import cache_pb2
 from clustercli.groups import new_group
 from clustercli.output import to_document
 from clustercli.render import cache as render_cache
-from clustercli.session import WRITE_SECONDS, Watch, WatchEvery, WatchFlag, Yes, confirm, session_of
+from clustercli.session import WRITE_SECONDS, WatchEvery, WatchFlag, Yes, confirm, session_of
 
 
 def register(app: typer.Typer) -> None:
@@ -25,11 +25,8 @@ def register(app: typer.Typer) -> None:
 def list_namespaces(context: typer.Context, watch: WatchFlag = False, every: WatchEvery = 2.0) -> None:
     """List the namespaces that have a client or were cleared since the last prune."""
     session = session_of(context)
-
-    def fetch() -> dict[str, Any]:
-        return to_document(session.call("namespace list", cache_pb2.ListNamespacesRequest()))
-
-    session.present(fetch, render_cache.namespaces_table, Watch(watch, every))
+    fetch = partial(session.fetch, "namespace list", cache_pb2.ListNamespacesRequest())
+    session.present(fetch, render_cache.namespaces_table, watch, every)
 
 
 def clear(context: typer.Context, name: Annotated[str, typer.Argument(help="The namespace.")]) -> None:

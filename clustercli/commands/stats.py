@@ -8,7 +8,7 @@ import typer
 
 from akv.v1 import cache_pb2, cluster_pb2
 from clustercli.render.traffic import stats_document, stats_tables
-from clustercli.session import Watch, WatchEvery, WatchFlag, session_of
+from clustercli.session import WatchEvery, WatchFlag, session_of
 
 
 def register(app: typer.Typer) -> None:
@@ -23,4 +23,4 @@ def stats(context: typer.Context, watch: WatchFlag = False, every: WatchEvery = 
         usage = session.call("stats", cluster_pb2.GetCardUsageRequest())
         return stats_document(session.call("stats", cache_pb2.GetTrafficRequest()), usage)
 
-    session.present(fetch, stats_tables, Watch(watch, every))
+    session.present(fetch, stats_tables, watch, every)

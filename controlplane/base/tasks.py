@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from typing import Any, TypeVar
 
@@ -45,3 +45,13 @@ async def take_event(event: asyncio.Event, seconds: float | None) -> bool:
     was_set = event.is_set()
     event.clear()
     return was_set
+
+
+async def run_periodically(
+    work: Callable[[], Awaitable[object]], seconds: float, wake: asyncio.Event | None = None
+) -> None:
+    """Repeat `work` until cancelled, pausing for `seconds` or until `wake` is set."""
+    wake = wake or asyncio.Event()
+    while True:
+        await work()
+        await take_event(wake, seconds)

@@ -16,7 +16,7 @@ import grpc
 from controlplane.base.files import check_trusted, try_lock
 from controlplane.base.logging import get_logger
 from controlplane.base.probes import serve_probes
-from controlplane.base.tasks import until_first
+from controlplane.base.tasks import run_periodically, until_first
 from controlplane.cluster.api.cache_service import CacheServicer
 from controlplane.cluster.api.gateway_reports import GatewayReports
 from controlplane.cluster.api.handlers import cluster_service, operator_service, pki_service, recovery_service
@@ -48,7 +48,6 @@ from controlplane.cluster.membership.local import LocalMember
 from controlplane.cluster.membership.monitor import QuorumMonitor
 from controlplane.cluster.monitoring.metric_sources import ExporterSource, MetricSource, PrometheusSource
 from controlplane.cluster.monitoring.scrape_config import ScrapeConfigWriter
-from controlplane.cluster.periodic import run_periodically
 from controlplane.cluster.recovery.admin import RecoveryAdmin
 from controlplane.cluster.security.authorization import Authorizer
 from controlplane.cluster.security.enrollment import EnrollServer

@@ -52,8 +52,7 @@ class CardSource(ABC):
             served: The plan that the dataplane served when the loop started, if any.
         """
 
-    @abstractmethod
-    def reload(self, config: GatewayConfig) -> None:
+    def reload(self, config: GatewayConfig) -> None:  # noqa: B027 - optional
         """Apply reloaded settings or credentials. The loop still has the previous settings."""
 
     def on_status(self, status: dataplane_pb2.GetStatusResponse) -> None:  # noqa: B027 - optional

@@ -23,7 +23,7 @@ from controlplane.base.programs import find_program
 from controlplane.base.reserved_port import ReservedPort
 from controlplane.base.supervision import POLL_SECONDS
 from controlplane.base.tasks import until_first
-from controlplane.health.card_cli import MAX_OUTPUT_BYTES, CardCli, CardCliError, ListedCard
+from controlplane.health.card_cli import MAX_OUTPUT_BYTES, CardCli, ListedCard
 from controlplane.health.card_metrics import CardCollector, CardReader
 from controlplane.model.nvme import CardPath, DriveWarning
 from controlplane.server.child import Child
@@ -41,7 +41,7 @@ _OWN_SERIAL = re.compile("AKV[0-9A-F]{12}")
 
 
 class CardHost:
-    """Lists the host's cards, and runs the management commands of `akv-softcard`.
+    """Lists the host's cards, and sends them requests.
 
     Attributes:
         records: The `--state-dir` in which each of the host's cards records its identity and state.
@@ -51,8 +51,7 @@ class CardHost:
     def __init__(self, records: Path) -> None:
         self.records = records
         self.card_exits = 0
-        self._cli = CardCli(self._command("list", "--json"))
-        self._reader = CardReader(self._cli, max_age=math.inf)
+        self._reader = CardReader(CardCli(self._command("list", "--json")), max_age=math.inf)
         self._listing_lock = asyncio.Lock()
         self._listed_version: object = None
 
@@ -91,30 +90,17 @@ class CardHost:
                 writer.write(f"{request}\n".encode())
                 return dict(json.loads(await reader.readline()))
 
-    async def run(self, name: str, *arguments: str) -> bytes:
-        """Run the `akv-softcard` subcommand `name`, and return its output.
-
-        Raises:
-            CommandError: The command failed or timed out.
-        """
-        return (await run_bounded(self._command(name, *arguments), _COMMAND_SECONDS, MAX_OUTPUT_BYTES)).output
-
-    async def list_cards(self) -> dict[str, ListedCard]:
-        """Return the host's cards by serial, as `akv-softcard list` reports them.
-
-        Raises:
-            CardCliError: The command failed, or its output is invalid.
-        """
-        return {card.serial: card for card in await self._cli.list_cards()}
-
     async def forget_other_cards(self, serials: Collection[str]) -> None:
         """Delete the record of each card that `akv serve` created and that is not in `serials`.
 
         The host would otherwise keep listing these former cards, and a cluster would keep slots for them.
         """
-        with suppress(CardCliError, CommandError):  # An alarm reports if listing the cards fails.
-            for serial in filter(_OWN_SERIAL.fullmatch, (await self.list_cards()).keys() - serials):
-                await self.run("forget", serial)
+        for card in (await self.listing()).reading.cards:
+            if card.serial not in serials and _OWN_SERIAL.fullmatch(card.serial):
+                with suppress(CommandError):
+                    await run_bounded(
+                        self._command("forget", card.serial), _COMMAND_SECONDS, MAX_OUTPUT_BYTES
+                    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -208,7 +194,7 @@ class Card(Child):
         return await self.stats() is not None
 
     def drive_states(self, listed: ListedCard | None, stats: dict[str, Any] | None) -> list[DriveState]:
-        """Return the state of each drive, given the card's entry in `CardHost.list_cards` and its `stats`."""
+        """Return the state of each drive, given the card's entry in `CardHost.listing` and its `stats`."""
         in_use = {drive["path"] for drive in stats["drives"]} if stats else set()
         warnings = {warning.drive: warning for warning in listed.drive_warnings} if listed else {}
         if stats:  # The card cannot update its record if the record is on the full volume too.

@@ -19,7 +19,7 @@ from controlplane.base.logging import get_logger
 from controlplane.base.programs import python_module
 from controlplane.base.request_errors import RequestError
 from controlplane.base.reserved_port import ReservedPort
-from controlplane.base.tasks import until_first
+from controlplane.base.tasks import run_periodically, until_first
 from controlplane.gateway.config.checks import CONTROL_CHECKS, check_machine
 from controlplane.gateway.config.reload import RELOADABLE, ConfigSource
 from controlplane.gateway.config.schema import ConfigError, GatewayConfig
@@ -210,6 +210,4 @@ class Gateway:
 
     async def collect_reports(self) -> None:
         """Call `report` at intervals until cancelled."""
-        while True:
-            await self.report()
-            await asyncio.sleep(_POLL_SECONDS)
+        await run_periodically(self.report, _POLL_SECONDS)

@@ -42,7 +42,7 @@ def test_striped_card_serves_over_rdma(tmp_path: Path) -> None:
     options += [f"--card-address=rdma://{RDMA_PATH.traddr}", "--card-address=127.0.0.2"]
     with start_akv_as_nobody("serve", *options, *RAM_DISKS) as server:
         server.wait_line("Ready", WAIT_SECONDS, after=START)
-        [card] = asyncio.run(CardHost(directory / "cards").list_cards()).values()
+        [card] = asyncio.run(CardHost(directory / "cards").listing()).reading.cards
         assert card.paths == (RDMA_PATH, CardPath("tcp", "127.0.0.2", RDMA_PATH.trsvcid))
 
         with Dataplane(

@@ -22,10 +22,11 @@ from akv.v1 import plan_pb2
 from controlplane.base.files import write_atomically
 from controlplane.base.programs import free_port
 from controlplane.base.trusted_paths import make_trusted_directory
+from controlplane.gateway.dataplane import plan_to_message
 from controlplane.gateway.server_paths import MAX_DIRECTORY_BYTES
-from controlplane.model.nvme import DEFAULT_CARD_LIMIT, MAX_CARD_LIMIT
-from controlplane.model.plan import FIXED_LIST
-from controlplane.model.slots import LAYOUT_VERSION, fingerprint, match_slots
+from controlplane.model.cards import RegistryEntry
+from controlplane.model.nvme import DEFAULT_CARD_LIMIT, MAX_CARD_LIMIT, CardPath
+from controlplane.model.plan import fixed_plan
 
 _FIRST_GATEWAY_ADDRESS = 100
 _DEFAULT_NUM_DBS = 128
@@ -269,21 +270,11 @@ class LocalCluster:
             list(pool.map(Process.stop, self.processes))
 
     def _static_plan(self, num_dbs: int) -> plan_pb2.Plan:
-        cards = {card.serial: card for card in self.cards}
-        slots = match_slots(cards)
-        plan = plan_pb2.Plan(
-            cluster_uuid=FIXED_LIST,
-            layout_version=LAYOUT_VERSION,
-            num_dbs=num_dbs,
-            fingerprint=fingerprint(LAYOUT_VERSION, num_dbs, slots),
+        cards = (
+            (RegistryEntry(card.serial, card.nqn, "", 0), (CardPath("tcp", card.address, str(card.port)),))
+            for card in self.cards
         )
-        for slot, serial in slots.items():
-            card = cards[serial]
-            path = plan_pb2.CardPath(transport="tcp", traddr=card.address, trsvcid=str(card.port))
-            plan.slots.add(
-                slot=slot, card=plan_pb2.CardTarget(serial=serial, nqn=card.nqn, paths=[path]), routable=True
-            )
-        return plan
+        return plan_to_message(fixed_plan(cards, num_dbs), 0)
 
     def _address(self, number: int) -> str:
         return f"{self._network.prefix}.{number}"

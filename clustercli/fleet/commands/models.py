@@ -14,7 +14,7 @@ from clustercli.fleet.model_file import ModelFileError, read_model
 from clustercli.fleet.render import fleet as render_fleet
 from clustercli.groups import new_group
 from clustercli.output import to_document
-from clustercli.session import WRITE_SECONDS, Session, Watch, WatchEvery, WatchFlag, session_of
+from clustercli.session import WRITE_SECONDS, Session, WatchEvery, WatchFlag, session_of
 
 ModelName = Annotated[str, typer.Argument(help="Name of the model.")]
 
@@ -86,9 +86,7 @@ def shards(
 ) -> None:
     """List shards, and replicas that could not be placed."""
     session = session_of(context)
-    session.present(
-        lambda: progress.list_shards(session, model), render_fleet.shards_table, Watch(watch, every)
-    )
+    session.present(lambda: progress.list_shards(session, model), render_fleet.shards_table, watch, every)
 
 
 def start(

@@ -21,7 +21,6 @@ from clustercli.session import (
     WRITE_SECONDS,
     Output,
     Session,
-    Watch,
     WatchEvery,
     WatchFlag,
     session_of,
@@ -52,14 +51,14 @@ def nodes(context: typer.Context, watch: WatchFlag = False, every: WatchEvery = 
         return
     session = session_of(context)
     fetch = partial(session.fetch, "fleet nodes", fleet_pb2.ListNodesRequest())
-    session.present(fetch, render_fleet.nodes_table, Watch(watch, every))
+    session.present(fetch, render_fleet.nodes_table, watch, every)
 
 
 def show(context: typer.Context, name: NodeName, watch: WatchFlag = False, every: WatchEvery = 2.0) -> None:
     """Show a node's hardware, shards and events."""
     session = session_of(context)
     fetch = partial(session.fetch, "fleet nodes show", fleet_pb2.GetNodeRequest(node_id=name))
-    session.present(fetch, render_fleet.node_table, Watch(watch, every))
+    session.present(fetch, render_fleet.node_table, watch, every)
 
 
 def logs(

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import time
-from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
-
-import grpc
 
 from akv.v1 import cache_pb2 as pb
 from akv.v1 import cache_pb2_grpc
 from controlplane.base.backoff import Clock
+from controlplane.base.channels import RETRY_ADVICE, ChannelFactory, LeaderChannel
 from controlplane.base.request_errors import InvalidRequest, RequestError, ResourceExhausted, Unavailable
 from controlplane.etcd.election import ElectionState
 from controlplane.etcd.endpoints import CallFailed, await_rpc
@@ -21,7 +19,6 @@ T = TypeVar("T")
 
 # Timeout of a call to the leader. It leaves time for etcd calls within the deadline of the original request.
 FORWARD_SECONDS = 2.0
-_RETRY = "retry in a few seconds, or see clustercli alarms"
 _REFUSALS = {error.code: error for error in (InvalidRequest, ResourceExhausted)}
 
 
@@ -37,17 +34,14 @@ class GatewayReports:
     def __init__(
         self,
         election: Callable[[], ElectionState],
-        open_channel: Callable[[str], grpc.aio.Channel],
+        open_channel: ChannelFactory,
         clock: Clock = time.monotonic,
     ) -> None:
         self._election = election
-        self._open_channel = open_channel
+        self._leader = LeaderChannel(open_channel)
         self._clock = clock
         self._term = 0
         self._table: ReportTable | None = None
-        self._leader_api = ""
-        self._channel: grpc.aio.Channel | None = None
-        self._open_calls: Counter[grpc.aio.Channel] = Counter()
 
     async def submit(self, certificate: str, report: pb.ReportGatewayRequest) -> None:
         """Store a gateway's report on the leader, under the certificate name `certificate`.
@@ -106,16 +100,7 @@ class GatewayReports:
         return self._current_table().summary(self._clock(), self._election().revoked, cards_only=cards_only)
 
     async def close(self) -> None:
-        """Close the channel to the leader once its calls complete. The next call opens a new channel."""
-        channel, self._channel = self._channel, None
-        if channel is not None:
-            await self._close_if_unused(channel)
-
-    async def _close_if_unused(self, channel: grpc.aio.Channel) -> None:
-        # Close only an idle channel. Closing cancels all calls in flight, including other gateways' reports.
-        if channel is not self._channel and not self._open_calls[channel]:
-            del self._open_calls[channel]
-            await channel.close()
+        await self._leader.close()
 
     def _current_table(self) -> ReportTable:
         election = self._election()
@@ -129,23 +114,14 @@ class GatewayReports:
 
     async def _call_leader(self, rpc: Callable[[cache_pb2_grpc.CacheServiceAsyncStub], Awaitable[T]]) -> T:
         api = self._election().leader_api
-        if not api:
-            raise Unavailable(f"no leader is elected: {_RETRY}")
-        if api != self._leader_api:
-            await self.close()
-        if self._channel is None:
-            self._leader_api, self._channel = api, self._open_channel(api)
-        channel = self._channel
-        self._open_calls[channel] += 1
-        try:
-            return await await_rpc(rpc(cache_pb2_grpc.CacheServiceStub(channel)))
-        except CallFailed as failed:
-            if failed.code in _REFUSALS:
-                raise _REFUSALS[failed.code](failed.text) from None
-            # Reconnect on the next call: the connection may be half-open, or use a replaced certificate.
-            if channel is self._channel:
-                await self.close()
-            raise Unavailable(f"the leader at {api} is unavailable ({failed.text}): {_RETRY}") from None
-        finally:
-            self._open_calls[channel] -= 1
-            await self._close_if_unused(channel)
+        async with self._leader.use(api) as channel:
+            try:
+                return await await_rpc(rpc(cache_pb2_grpc.CacheServiceStub(channel)))
+            except CallFailed as failed:
+                if failed.code in _REFUSALS:
+                    raise _REFUSALS[failed.code](failed.text) from None
+                # Reconnect on the next call: the connection may be half-open, or use a replaced certificate.
+                if channel is self._leader.current:
+                    await self._leader.close()
+                problem = f"the leader at {api} is unavailable ({failed.text})"
+                raise Unavailable(f"{problem}: {RETRY_ADVICE}") from None

@@ -14,14 +14,13 @@ from controlplane.base.addresses import HostPort
 from controlplane.base.files import write_atomically
 from controlplane.base.logging import ChangeDetector, get_logger
 from controlplane.base.request_errors import PermissionDenied, RequestError
-from controlplane.base.tasks import until_first
+from controlplane.base.tasks import run_periodically, until_first
 from controlplane.cluster.decision.formation import ClusterRecord, Found, Host, Join, Save, Wait, next_step
 from controlplane.cluster.kubernetes.api import KubernetesApi, KubernetesError, Secret
 from controlplane.cluster.kubernetes.gateways import GatewaySecrets
 from controlplane.cluster.membership import peer_client
 from controlplane.cluster.membership.bootstrap import ClusterJoiner
 from controlplane.cluster.membership.local import LocalMember
-from controlplane.cluster.periodic import run_periodically
 from controlplane.cluster.security.host_credentials import HostCredentials
 from controlplane.cluster.settings import ClusterSettings
 from controlplane.etcd.errors import StoreError

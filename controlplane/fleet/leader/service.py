@@ -11,12 +11,13 @@ import grpc
 
 from akv.v1 import agent_pb2_grpc
 from controlplane.base.backoff import Clock
+from controlplane.base.channels import ChannelFactory, LeaderChannel
 from controlplane.base.logging import get_logger
 from controlplane.etcd.election import ElectionState, LeadershipLost
 from controlplane.etcd.errors import StoreError
 from controlplane.fleet.leader.agents.connections import DisconnectReason
 from controlplane.fleet.leader.api.agent_service import AgentServicer, standby_redirect
-from controlplane.fleet.leader.api.fleet_service import ChannelFactory, FleetServicer, Forwarder
+from controlplane.fleet.leader.api.fleet_service import FleetServicer
 from controlplane.fleet.leader.inventory.nodes import FleetTimeouts
 from controlplane.fleet.leader.store import FleetStore
 from controlplane.fleet.leader.term import LeaderTerm
@@ -61,7 +62,7 @@ class Fleet:
         self._wall = wall
         self._election = ElectionState()
         self._term: LeaderTerm | None = None
-        self._forwarder = Forwarder(host, channel)
+        self._leader_channel = LeaderChannel(channel)
         self._agents = AgentServicer(
             host, self.term, lambda: self._election.leader_api, require_identity=require_identity
         )
@@ -69,7 +70,7 @@ class Fleet:
             host,
             self.term,
             lambda: self._election.leader_api,
-            self._forwarder,
+            self._leader_channel,
             require_identity=require_identity,
         )
 
@@ -104,7 +105,7 @@ class Fleet:
                     await self._lead(election, record_event)
                 await asyncio.sleep(self._poll_seconds)
         finally:
-            await self._forwarder.close()
+            await self._leader_channel.close()
 
     async def _lead(self, election: Callable[[], ElectionState], record_event: RecordEvent) -> None:
         """Serve one term until the leadership is lost."""

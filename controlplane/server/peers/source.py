@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from controlplane.base.tasks import take_event
-from controlplane.gateway.config.schema import GatewayConfig
 from controlplane.gateway.control import CardSource, ControlLoop, plan_for_devices
 from controlplane.model.plan import GatewayPlan
 from controlplane.server.peers.discovery import Discovery
@@ -24,6 +23,3 @@ class PeerCards(CardSource):
             devices = [*(config.storage_devices or ()), *peer_devices(self._discovery.peers)]
             self._loop.resolver.set_plan(plan_for_devices(devices, config.num_dbs))
             await take_event(self._discovery.updated, None)
-
-    def reload(self, config: GatewayConfig) -> None:
-        """Do nothing, because the server's own cards change only in a restart."""

@@ -155,9 +155,10 @@ def test_card_reports_a_failed_drive_after_the_disk_has_filled(user: User) -> No
     user.start_engine(SMALL)
     fill(user, "blocks and inodes")
     host = CardHost(user.paths.card_records)
-    asyncio.run(host.run("ctl", "--id=xdp0", "fault", "file-write", "error", "error=EIO"))
+    [card] = asyncio.run(host.listing()).reading.cards
+    asyncio.run(host.ask(card.serial, "fault file-write error error=EIO"))
 
     def has_failed_drive() -> bool:
-        return any(card.failed_drives for card in asyncio.run(host.list_cards()).values())
+        return any(card.failed_drives for card in asyncio.run(host.listing()).reading.cards)
 
     wait_until(has_failed_drive, "the card's record to name the drive", START_TIMEOUT, every=0.2)

@@ -60,7 +60,9 @@ async def test_card_waits_for_removed_drives_that_return_under_each_others_names
 
         async def wait_failed(expected: set[str]) -> None:
             while True:
-                states = card.drive_states((await host.list_cards()).get(card.serial), await card.stats())
+                states = card.drive_states(
+                    (await host.listing()).reading.card(card.serial), await card.stats()
+                )
                 if {Path(state.name).name for state in states if state.failed} == expected:
                     return
                 await asyncio.sleep(POLL_SECONDS)
@@ -85,7 +87,7 @@ async def test_every_absent_drive_of_a_wide_card_is_reported(short_path: Path) -
             listed = None
             while listed is None or listed.drive_error is None:
                 await asyncio.sleep(POLL_SECONDS)
-                listed = (await CardHost(short_path).list_cards()).get(card.serial)
+                listed = (await CardHost(short_path).listing()).reading.card(card.serial)
         states = card.drive_states(listed, await card.stats())
         assert [state.failed for state in states] == [True] * 16
 
@@ -125,7 +127,7 @@ def test_added_drives_and_growth_keep_the_cards_that_are_as_wide(short_path: Pat
     assert start_cards([merged], short_path) == ["abcd empty"]
     host = CardHost(short_path / "cards")
     asyncio.run(host.forget_other_cards([merged.serial]))
-    assert list(asyncio.run(host.list_cards())) == [merged.serial]
+    assert [card.serial for card in asyncio.run(host.listing()).reading.cards] == [merged.serial]
 
 
 def test_erased_directory_is_formatted_unasked_and_found_again(short_path: Path) -> None:

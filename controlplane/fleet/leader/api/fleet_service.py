@@ -10,6 +10,7 @@ import grpc
 
 from akv.v1 import fleet_pb2 as pb
 from akv.v1 import fleet_pb2_grpc
+from controlplane.base.channels import RETRY_ADVICE, LeaderChannel
 from controlplane.base.request_errors import (
     HOST_METADATA,
     PermissionDenied,
@@ -27,8 +28,6 @@ from controlplane.security.tls import NoPeerError, peer_identity
 
 # Marks a forwarded call. Prevents a loop when two hosts each believe that the other is the leader.
 FORWARDED_METADATA = "akv-forwarded-by"
-
-ChannelFactory = Callable[[str], grpc.aio.Channel]
 
 READ_SECONDS = 10.0
 CHANGE_SECONDS = 30.0
@@ -64,38 +63,6 @@ _METHODS: dict[str, tuple[float, Work]] = {
 }
 
 
-class Forwarder:
-    """Lazily opened channel from a standby to the current leader."""
-
-    def __init__(self, host: str, channel: ChannelFactory) -> None:
-        self._host = host
-        self._open_channel = channel
-        self._target = ""
-        self._channel: grpc.aio.Channel | None = None
-
-    async def call(self, leader_api: str, method: str, request: Any, seconds: float) -> Any:
-        """Call a FleetService method on the leader.
-
-        Raises:
-            Unavailable: No leader is known.
-            AioRpcError: The call failed on the leader.
-        """
-        if not leader_api:
-            raise Unavailable("no leader is elected: retry in a few seconds, or see clustercli alarms")
-        if self._channel is None or leader_api != self._target:
-            await self.close()
-            self._channel = self._open_channel(leader_api)
-            self._target = leader_api
-        stub = fleet_pb2_grpc.FleetServiceStub(self._channel)
-        forwarded = ((FORWARDED_METADATA, self._host),)
-        return await getattr(stub, method)(request, timeout=seconds, metadata=forwarded)
-
-    async def close(self) -> None:
-        channel, self._channel = self._channel, None
-        if channel is not None:
-            await channel.close()
-
-
 class FleetServicer:
     """Authorizes operator calls and runs them on the leader.
 
@@ -103,7 +70,7 @@ class FleetServicer:
         host: Name of this host.
         term: Returns the leader's state, or None if this host is not the leader.
         leader_api: Returns the leader's ADDR:PORT, if known.
-        forwarder: Sends calls to the leader.
+        leader: Carries the forwarded calls to the leader.
         require_identity: Reject callers without a certificate. False only in insecure mode.
     """
 
@@ -112,14 +79,14 @@ class FleetServicer:
         host: str,
         term: Callable[[], LeaderTerm | None],
         leader_api: Callable[[], str],
-        forwarder: Forwarder,
+        leader: LeaderChannel,
         *,
         require_identity: bool,
     ) -> None:
         self._host = host
         self._term = term
         self._leader_api = leader_api
-        self._forwarder = forwarder
+        self._leader = leader
         self._require_identity = require_identity
 
     def service(self) -> Service:
@@ -140,11 +107,12 @@ class FleetServicer:
 
     async def _forward(self, name: str, call: Call) -> object:
         if any(key == FORWARDED_METADATA for key, _ in call.context.invocation_metadata()):
-            raise Unavailable(
-                f"{self._host} is not the leader: retry in a few seconds, or see clustercli alarms"
-            )
+            raise Unavailable(f"{self._host} is not the leader: {RETRY_ADVICE}")
         try:
-            return await self._forwarder.call(self._leader_api(), name, call.request, call.seconds)
+            async with self._leader.use(self._leader_api()) as channel:
+                method = getattr(fleet_pb2_grpc.FleetServiceStub(channel), name)
+                marker = (FORWARDED_METADATA, self._host)
+                return await method(call.request, timeout=call.seconds, metadata=[marker])
         except grpc.aio.AioRpcError as error:
             rejection = RequestError(error.details() or "")
             rejection.code = error.code()
