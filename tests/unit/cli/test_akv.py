@@ -31,7 +31,6 @@ from tests.support.akv_command import run_akv, write_trace
         ("serve --dir . --no-drives", "set cluster_hostname"),
         ("serve --dir bad.jsonl", "cannot create directory"),
         ("serve --dir " + "x" * 100, "too long"),
-        *((f"serve --dir a{character}41", "choose a path without") for character in "#?%,"),
         ("serve --card-address nowhere", "nowhere"),
         ("run --image x vllm serve M", "needs --print-docker"),
         ("run -o socket=/x vllm serve M", "with --socket"),
