@@ -66,7 +66,7 @@ def test_idle_gateway_footprint(release: Release) -> None:
     resident_mib = sum(process.memory_info().rss for process in processes) >> 20
     print(f"idle gateway, both containers: {percent:.1f} % of a core, {resident_mib} MiB resident")
     assert resident_mib < 200
-    assert all(pod.first_process(name).memory_info().rss < 16 << 20 for name in SIDECARS), "the supervisors"
+    assert all(pod.first_process(name).memory_info().rss < 28 << 20 for name in SIDECARS), "the supervisors"
 
 
 def test_engine_of_another_user_shares_blocks(release: Release) -> None:

@@ -66,7 +66,7 @@ def test_release_of_another_namespace_passes_helm_test(request: pytest.FixtureRe
 def test_card_rejects_a_host_without_the_key(cluster: Release, storage: Storage) -> None:
     address = cluster.namespace.get("pod", "akv-storage-0")["status"]["podIP"]
     identify = ("identify", f"--traddr={address}", f"--nqn={storage.cards(0)[0]['nqn']}")
-    with pytest.raises(CommandError, match=r"(?i)auth"):
+    with pytest.raises(CommandError, match="the card requires TLS"):
         cluster.namespace.kubectl("exec", "akv-storage-1", "--", "akv-nvme", *identify)
 
 

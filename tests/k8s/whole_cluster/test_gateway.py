@@ -13,7 +13,7 @@ import yaml
 from tests.support.k8s.commands import TIMEOUT, CommandError, Namespace, wait_for
 from tests.support.k8s.engine import BLOCKS
 from tests.support.k8s.faults import crash_loop, hang
-from tests.support.k8s.release import SIDECARS, TEST_ENGINE, Release, install, running_pods, undisturbed
+from tests.support.k8s.release import SIDECARS, TEST_ENGINE, Pod, Release, install, running_pods, undisturbed
 from tests.support.paths import REPO_ROOT
 
 MODES = ["sidecar", "daemonset"]
@@ -45,9 +45,15 @@ def invalid_configuration(release: Release) -> Iterator[None]:
         write(valid)
 
 
+def require_process(pod: Pod, container: str) -> None:
+    if container == "akv-control" and container not in pod.gateway.containers():
+        pytest.skip("akv serve runs the control loop in its own process")
+
+
 @pytest.mark.parametrize("container", SIDECARS)
 def test_process_crash_loops(release: Release, container: str) -> None:
     pod = release.pods()[0]
+    require_process(pod, container)
     prompt, started = pod.store_prompt(), pod.metric("xkv_gateway_start_time_seconds")
     with undisturbed(release):
         if container == "akv-control":
@@ -62,6 +68,7 @@ def test_process_crash_loops(release: Release, container: str) -> None:
 @pytest.mark.parametrize("container", SIDECARS)
 def test_process_hangs(release: Release, container: str) -> None:
     pod = release.pods()[1]
+    require_process(pod, container)
     prompt = pod.store_prompt()
     with undisturbed(release):
         if container == "akv-control":
@@ -137,7 +144,9 @@ def test_only_pods_that_mount_the_folder_reach_the_nodes_gateway(daemonset: Rele
     folder = node_folder.stat()
     assert (folder.st_uid, stat.S_IMODE(folder.st_mode)) == (0, 0o700)
     assert [path.name for path in (node_folder / "socket").iterdir()] == ["gateway.sock"]
-    assert [daemonset.pods()[0].process(name).uids().effective for name in SIDECARS] == [10001, 10001]
+    pod = daemonset.pods()[0]
+    processes = (pod.gateway.first_process("akv"), pod.process("akv-dataplane"))
+    assert [process.uids().effective for process in processes] == [10001, 10001]
 
 
 def test_restricted_pod_of_another_namespace_uses_the_nodes_gateway(daemonset: Release) -> None:

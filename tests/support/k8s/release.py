@@ -33,7 +33,7 @@ TEST_ENGINE = {"image": image("libraries"), "command": ["python3", "-c", Path(en
 _PROMPTS = 24
 _SAMPLE_BYTES = 32
 _METRICS_PORT = 9557
-_GATEWAY_MODULES = {"akv-control": "controlplane.apps.akv_control", "akv-dataplane": "dataplane"}
+_GATEWAY_MODULES = {"akv-dataplane": "dataplane"}
 _TEST_VALUES = Path(__file__).with_name("values.yaml")
 
 
