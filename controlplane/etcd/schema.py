@@ -6,7 +6,6 @@ Host names, devices and serials are percent-encoded, so that a `/` in a name can
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Literal, get_args
 from urllib.parse import quote, unquote_to_bytes
 
 from controlplane.model.cards import RecordKind
@@ -23,8 +22,6 @@ GENERATIONS_KEY = b"/cluster/generations"
 LEADER_KEY = PRIVATE_PREFIX + b"leader"
 FLEET_PREFIX = PRIVATE_PREFIX + b"fleet/"
 FLEET_ENGINES_KEY = FLEET_PREFIX + b"engines"
-
-FleetFolder = Literal["models", "assignments", "nodes", "node_exclusions", "fabrics"]
 
 _TARGET_KINDS: dict[str, RecordKind] = {"cards": "card", "health": "health"}
 
@@ -76,9 +73,29 @@ def host_prefix(host: str) -> bytes:
     return TARGETS_PREFIX + _encode_component(host, "host") + b"/"
 
 
-def fleet_key(folder: FleetFolder, name: str) -> bytes:
-    """`/akv/fleet/<folder>/<name>`."""
-    return FLEET_PREFIX + f"{folder}/".encode() + _encode_component(name, "name")
+def fleet_model_key(name: str) -> bytes:
+    """`/akv/fleet/models/<name>`."""
+    return FLEET_PREFIX + b"models/" + _encode_component(name, "model")
+
+
+def fleet_assignment_key(replica: str) -> bytes:
+    """`/akv/fleet/assignments/<replica>`."""
+    return FLEET_PREFIX + b"assignments/" + _encode_component(replica, "replica")
+
+
+def fleet_node_key(node: str) -> bytes:
+    """`/akv/fleet/nodes/<node>`."""
+    return FLEET_PREFIX + b"nodes/" + _encode_component(node, "node")
+
+
+def fleet_node_exclusions_key(replica: str) -> bytes:
+    """`/akv/fleet/node_exclusions/<replica>`."""
+    return FLEET_PREFIX + b"node_exclusions/" + _encode_component(replica, "replica")
+
+
+def fleet_fabric_key(name: str) -> bytes:
+    """`/akv/fleet/fabrics/<name>`."""
+    return FLEET_PREFIX + b"fabrics/" + _encode_component(name, "fabric")
 
 
 def parse_fleet_key(key: bytes) -> tuple[str, str] | None:
@@ -89,7 +106,11 @@ def parse_fleet_key(key: bytes) -> tuple[str, str] | None:
     if not key.startswith(FLEET_PREFIX) or len(parts) != 2 or not parts[1]:
         return None
     kind = parts[0].decode("utf-8", "replace")
-    return (kind, _decode_component(parts[1])) if kind in get_args(FleetFolder) else None
+    return (
+        (kind, _decode_component(parts[1]))
+        if kind in {"models", "assignments", "nodes", "node_exclusions", "fabrics"}
+        else None
+    )
 
 
 def parse_key(key: bytes) -> RecordKey | None:

@@ -189,12 +189,12 @@ class FleetStore:
             revision, more = revision or response.header.revision, response.more
 
     async def put_model(self, spec: ModelSpec) -> None:
-        await self.commit({schema.fleet_key("models", spec.name): MODEL_CODEC.encode(spec)})
+        await self.commit({schema.fleet_model_key(spec.name): MODEL_CODEC.encode(spec)})
         self.records.models[spec.name] = spec
         self.records.unreadable_models.discard(spec.name)
 
     async def delete_model(self, name: str) -> None:
-        await self.commit({schema.fleet_key("models", name): None})
+        await self.commit({schema.fleet_model_key(name): None})
         self.records.models.pop(name, None)
 
     async def put_engines(self, engines: tuple[DesiredEngine, ...]) -> None:
@@ -203,22 +203,22 @@ class FleetStore:
 
     async def put_nodes(self, nodes: Sequence[NodeRecord]) -> None:
         for batch in _batches(nodes):
-            await self.commit({schema.fleet_key("nodes", n.node_id): NODE_CODEC.encode(n) for n in batch})
+            await self.commit({schema.fleet_node_key(n.node_id): NODE_CODEC.encode(n) for n in batch})
             self.records.nodes.update({node.node_id: node for node in batch})
 
     async def delete_node(self, node_id: str) -> None:
-        await self.commit({schema.fleet_key("nodes", node_id): None})
+        await self.commit({schema.fleet_node_key(node_id): None})
         self.records.nodes.pop(node_id, None)
 
     async def put_assignments(self, assignments: Sequence[Assignment]) -> None:
         written = [(assignment, ASSIGNMENT_CODEC.encode(assignment)) for assignment in assignments]
         for batch in _batches(written, lambda record: len(record[1])):
-            await self.commit({schema.fleet_key("assignments", a.replica_id): value for a, value in batch})
+            await self.commit({schema.fleet_assignment_key(a.replica_id): value for a, value in batch})
             self.records.assignments.update({assignment.replica_id: assignment for assignment, _ in batch})
 
     async def delete_assignments(self, replicas: Sequence[str]) -> None:
         for batch in _batches(replicas):
-            await self.commit({schema.fleet_key("assignments", replica): None for replica in batch})
+            await self.commit({schema.fleet_assignment_key(replica): None for replica in batch})
             for replica in batch:
                 self.records.assignments.pop(replica, None)
 
@@ -228,7 +228,7 @@ class FleetStore:
             changes = {}
             for name, nodes in batch:
                 value = EXCLUSIONS_CODEC.encode(_NodeExclusions(name, dict(nodes))) if nodes else None
-                changes[schema.fleet_key("node_exclusions", name)] = value
+                changes[schema.fleet_node_exclusions_key(name)] = value
             await self.commit(changes)
             for name, nodes in batch:
                 self.records.node_exclusions.pop(name, None)
@@ -238,11 +238,11 @@ class FleetStore:
     async def put_fabric(self, record: FabricRecord) -> None:
         """Write the record, unless it is unchanged."""
         if self.records.fabrics.get(record.name) != record:
-            await self.commit({schema.fleet_key("fabrics", record.name): FABRIC_CODEC.encode(record)})
+            await self.commit({schema.fleet_fabric_key(record.name): FABRIC_CODEC.encode(record)})
             self.records.fabrics[record.name] = record
 
     async def delete_fabric(self, name: str) -> None:
-        await self.commit({schema.fleet_key("fabrics", name): None})
+        await self.commit({schema.fleet_fabric_key(name): None})
         self.records.fabrics.pop(name, None)
 
     async def read_cards(self) -> tuple[CardRecord, ...]:

@@ -120,16 +120,16 @@ async def test_former_leader_cannot_write(client: EtcdClient) -> None:
     with pytest.raises(LeadershipLost):
         await store.put_model(MODEL)
     assert store.records.models == {}
-    assert await client.get(schema.fleet_key("models", "m")) is None
+    assert await client.get(schema.fleet_model_key("m")) is None
     await other.lease.close()
 
 
 async def test_corrupt_record_is_reported_and_kept(client: EtcdClient) -> None:
-    await client.txn([], [kv.put(schema.fleet_key("models", "bad"), b'{"name": 3}')])
-    await client.txn([], [kv.put(schema.fleet_key("models", "m"), fleet_store.MODEL_CODEC.encode(MODEL))])
+    await client.txn([], [kv.put(schema.fleet_model_key("bad"), b'{"name": 3}')])
+    await client.txn([], [kv.put(schema.fleet_model_key("m"), fleet_store.MODEL_CODEC.encode(MODEL))])
     await client.txn([], [kv.put(b"/akv/fleet/later/x", b"of a later version")])
     await client.txn(
-        [], [kv.put(schema.fleet_key("node_exclusions", "m/0"), b'{"replica_id": "m/1", "nodes": []}')]
+        [], [kv.put(schema.fleet_node_exclusions_key("m/0"), b'{"replica_id": "m/1", "nodes": []}')]
     )
     leadership = await win_election(client)
     store = FleetStore(client, leadership)
@@ -140,7 +140,7 @@ async def test_corrupt_record_is_reported_and_kept(client: EtcdClient) -> None:
     assert "replica_id: 'm/1' does not match the key" in store.records.problems[1]
     assert store.records.node_exclusions == {}
     assert store.records.unreadable_models == {"bad"}
-    assert (await client.get(schema.fleet_key("models", "bad"))) is not None
+    assert (await client.get(schema.fleet_model_key("bad"))) is not None
     await store.put_model(replace(MODEL, name="bad"))
     assert store.records.unreadable_models == set()
     await leadership.lease.close()
@@ -173,7 +173,7 @@ async def test_unknown_write_outcome_is_resolved_by_reading(
     monkeypatch.setattr(writes, "fenced_txn", lossy)
     await store.put_model(MODEL)
     assert tries == (1 if happened else 2)
-    pair = await client.get(schema.fleet_key("models", "m"))
+    pair = await client.get(schema.fleet_model_key("m"))
     assert pair is not None
     assert pair.value == fleet_store.MODEL_CODEC.encode(MODEL)
     await leadership.lease.close()
@@ -199,7 +199,7 @@ async def test_delayed_write_cannot_overwrite_newer_value(
     newer = ModelSpec("m", 9, (PROFILE,), 5)
     await store.put_model(newer)
     assert await real(*delayed_calls[0]) is False
-    pair = await client.get(schema.fleet_key("models", "m"))
+    pair = await client.get(schema.fleet_model_key("m"))
     assert pair is not None
     assert fleet_store.MODEL_CODEC.decode(pair.value, name="m") == newer
     await leadership.lease.close()

@@ -47,7 +47,7 @@ async def test_port_changes_trigger_scans_and_writes_are_bounded(
         await eventually(lambda: "ib-s" in host.term.store.records.fabrics, "the fabric is recorded")
         assert {request.hca for request in agent.of_kind("fabric_scan_request")} == {"m0"}
 
-        client, key = host.election.client, schema.fleet_key("fabrics", "ib-s")
+        client, key = host.election.client, schema.fleet_fabric_key("ib-s")
         assert client is not None
         record = await client.get(key)
         await host.term.scanner.scan_all()
