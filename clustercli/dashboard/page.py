@@ -25,7 +25,7 @@ _CARD_HEADINGS = ["Serial", "Health", "Part of hit ratio", *_HEADINGS[1:], *_USA
 
 @dataclass(frozen=True, slots=True)
 class Reading:
-    """A source's latest response and its age, which are None until a call succeeds, and its latest error."""
+    """The latest response and error of a source. `data` and the age are None until a call succeeds."""
 
     data: Any
     error: str | None
@@ -91,7 +91,7 @@ def _section(key: str, title: str, content: object, reading: Reading) -> Element
 
 
 def _status(readings: Mapping[str, Reading]) -> Document:
-    """Return the document of `akv status`. Its health is unknown while it would rest on outdated data."""
+    """Return the document of `akv status`. The health is unknown if its inputs are outdated."""
     parts = {name: readings[name] for name in STATUS_REQUESTS}
     current = {name for name, part in parts.items() if part.data and not part.is_stale}
     # Outdated alarms and cards stay on the page, because their panels show their age.

@@ -88,7 +88,8 @@ class Supervisor(Supervised):
         self._log("Process is hung; killing it", probe_port=self._probe_port)
 
     async def _execute(self) -> None:
-        """Run the command, and set `_exit_code`. It keeps this process's output, so it gets another pipe."""
+        """Run the command, and set `_exit_code`."""
+        # The command writes to the supervisor's own output, so EOF on a separate pipe signals its exit.
         pipe, inherited = socket.socketpair()
         pipe.setblocking(False)
         inherited.set_inheritable(True)

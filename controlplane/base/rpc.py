@@ -20,7 +20,7 @@ _MAX_ERROR_LENGTH = 2000
 
 
 class Call(NamedTuple):
-    """One call. `request` is a message or a stream of them, and `seconds` is the time until its deadline."""
+    """One call. `request` is a message or a stream of them, and `seconds` remain until the deadline."""
 
     request: Any
     context: Any

@@ -67,7 +67,7 @@ class Supervised(ABC):
             delay = min(2 * delay, self._max_backoff_seconds)
 
     def send_signal(self, number: int) -> None:
-        # Process.send_signal is avoided, because it may reap the process, and so lose its exit code.
+        # Process.send_signal may reap the child, and asyncio would then lose the exit code.
         if self._process is not None and self._process.returncode is None:
             with suppress(ProcessLookupError):
                 os.kill(self._process.pid, number)

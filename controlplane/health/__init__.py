@@ -1,1 +1,1 @@
-"""What the server and the cluster know about cards and gateways: usage, wear, traffic, checks and alarms."""
+"""Usage, wear, traffic, checks and alarms of cards and gateways, for the server and the cluster."""
