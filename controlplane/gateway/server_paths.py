@@ -18,7 +18,7 @@ from controlplane.base.user_namespace import is_mapped, unmapped_uid
 DIRECTORY_VARIABLE = "AKV_DIR"
 HOST_DIRECTORY_PREFIX = "server-"
 # A Unix socket path is limited to 107 bytes, and the longest socket path adds 27 bytes to the directory.
-MAX_DIRECTORY_BYTES = 80
+_MAX_DIRECTORY_BYTES = 80
 # The name of an ordinary user's directory in version 1, which server/earlier_directory.py migrates.
 EARLIER_DIRECTORY = "server"
 _ENGINES_SOCKET = Path("engines/gateway.sock")
@@ -227,3 +227,10 @@ def may_be_served(path: Path) -> bool:
     """Return False if a socket is missing, or was left by a killed server."""
     error = connection_error(path)
     return error is None or (isinstance(error, PermissionError) and os.path.exists(path))
+
+
+def length_problem(directory: Path) -> str | None:
+    """Return a message with the fix if `directory` is too long to hold Unix sockets."""
+    if len(os.fsencode(directory)) <= _MAX_DIRECTORY_BYTES:
+        return None
+    return f"{directory} is too long for Unix sockets; use a path of at most {_MAX_DIRECTORY_BYTES} bytes"

@@ -36,10 +36,10 @@ from controlplane.base.user_namespace import is_mapped
 from controlplane.gateway.control import CardSource, ControlLoop
 from controlplane.gateway.server_paths import (
     DIRECTORY_VARIABLE,
-    MAX_DIRECTORY_BYTES,
     SYSTEM_PATHS,
     ServerPaths,
     default_paths,
+    length_problem,
 )
 from controlplane.model.nvme import (
     DEFAULT_DRIVES_PER_CARD,
@@ -515,11 +515,8 @@ def _cluster_host(directory: Path | None) -> ClusterHost | None:
 
 
 def _check_socket_directory(directory: Path) -> None:
-    if len(os.fsencode(directory)) > MAX_DIRECTORY_BYTES:
-        raise ServerError(
-            f"{directory} is too long for Unix sockets; use a path of at most {MAX_DIRECTORY_BYTES} bytes, "
-            "with --dir or AKV_DIR"
-        )
+    if problem := length_problem(directory):
+        raise ServerError(f"{problem}, with --dir or AKV_DIR")
 
 
 def _require_hidden_from_engines(drives: Sequence[Path], paths: ServerPaths) -> None:

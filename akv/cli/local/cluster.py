@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import random
 import tempfile
 import time
@@ -23,7 +22,7 @@ from controlplane.base.files import write_atomically
 from controlplane.base.programs import free_port
 from controlplane.base.trusted_paths import make_trusted_directory
 from controlplane.gateway.dataplane import plan_to_message
-from controlplane.gateway.server_paths import MAX_DIRECTORY_BYTES
+from controlplane.gateway.server_paths import length_problem
 from controlplane.model.cards import RegistryEntry
 from controlplane.model.nvme import DEFAULT_CARD_LIMIT, MAX_CARD_LIMIT, CardPath
 from controlplane.model.plan import fixed_plan
@@ -287,10 +286,8 @@ class LocalCluster:
 
 def _check_directory_name(directory: Path) -> None:
     """Raise LocalClusterError if a path is too long for Unix sockets, or etcd cannot handle it."""
-    if len(os.fsencode(directory)) > MAX_DIRECTORY_BYTES:
-        raise LocalClusterError(
-            f"{directory} is too long for Unix sockets; use a path of at most {MAX_DIRECTORY_BYTES} bytes"
-        )
+    if problem := length_problem(directory):
+        raise LocalClusterError(problem)
     # etcd parses its log path as comma-separated URIs.
     if any(character in str(directory) for character in "#?%,"):
         raise LocalClusterError(f"cannot use {directory}; choose a path without '#', '?', '%' or ','")
