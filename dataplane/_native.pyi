@@ -173,6 +173,8 @@ class NamespaceTable:
                 clears stop being pending. A clear also stops being pending if its private generation equals
                 the new shared generation.
         """
+    def set_histories(self, histories: dict[str, str]) -> None:
+        """Replace the replies to a STATS request for a namespace's history, by namespace."""
     def status(self) -> list[NamespaceStatus]:
         """Return the namespaces that have a session."""
     @property

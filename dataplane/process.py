@@ -27,6 +27,7 @@ from controlplane.gateway.throughput import link_rates, usable_cores
 from controlplane.model.namespace_names import MAX_PLAN_BYTES
 from controlplane.model.nvme import new_card_key
 from dataplane._native import Dataplane, NamespacePolicy, capture_events, read_dhchap_secret, take_events
+from dataplane.engine_history import EngineHistory
 from dataplane.generations import GenerationStore
 from dataplane.host import (
     REQUIRED_DESCRIPTORS,
@@ -117,6 +118,7 @@ async def serve(source: ConfigSource, dataplane: Dataplane, tier: MemoryTierSize
     loop = asyncio.get_running_loop()
     stop = handle_signals(source)
     generations = GenerationStore(dataplane.namespaces, Path(config.state_dir))
+    history = EngineHistory(dataplane.namespaces, Path(config.state_dir))
     limit = raise_descriptor_limit()
     if 0 <= limit < REQUIRED_DESCRIPTORS:
         fix = "raise `ulimit -n`, unless only a few engines connect"
@@ -142,7 +144,9 @@ async def serve(source: ConfigSource, dataplane: Dataplane, tier: MemoryTierSize
         async with (
             serve_probes(config.dataplane_probes, partial(_stalled_worker, dataplane), stop),
             _draining(dataplane, config.drain_timeout_ms),
-            _control_socket(source, dataplane, generations, PathChecker(config, cores[:-1]), capacity, tier),
+            _control_socket(
+                source, dataplane, generations, history, PathChecker(config, cores[:-1]), capacity, tier
+            ),
         ):
             log_start()
             log.info(
@@ -157,6 +161,7 @@ async def serve(source: ConfigSource, dataplane: Dataplane, tier: MemoryTierSize
             )
             work = [
                 generations.run(),
+                history.run(),
                 source.watch(partial(_reload_secrets, dataplane)),
                 tier.follow(dataplane.set_memory_tier_size),
             ]
@@ -246,6 +251,7 @@ async def _control_socket(
     source: ConfigSource,
     dataplane: Dataplane,
     generations: GenerationStore,
+    history: EngineHistory,
     paths: PathChecker,
     capacity: cache_pb2.GatewayCapacity,
     tier: MemoryTierSize,
@@ -266,12 +272,13 @@ async def _control_socket(
     servicer = DataplaneServicer(
         dataplane,
         generations,
+        history,
         config.storage_backend,
         host_uuid(Path(config.state_dir)),
         lambda: source.reload_failed,
         before_plan,
         capacity,
-        tier.off_reason,
+        memory_tier_off_reason=tier.off_reason,
     )
     dataplane_pb2_grpc.add_DataplaneServiceServicer_to_server(servicer, server)
     path = config.dataplane_socket

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable
+from dataclasses import asdict
 
 import grpc
 
@@ -22,6 +23,7 @@ from dataplane._native import (
     LatencySnapshot,
     PathView,
 )
+from dataplane.engine_history import EngineHistory
 from dataplane.fingerprints import parse_announcements
 from dataplane.generations import GenerationStore
 from dataplane.plans import (
@@ -51,6 +53,7 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
     Args:
         dataplane: Receives the cards of each plan.
         generations: Receives the generations of each plan.
+        history: The engines that have stored blocks, for the status.
         backend: The value of `storage_backend`.
         host_uuid: The NVMe host identifier, for the status.
         reload_failed: Returns True if the last reload of the configuration failed.
@@ -59,19 +62,22 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
         memory_tier_off_reason: The reason why the memory tier is off, for the status.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913
         self,
         dataplane: Dataplane,
         generations: GenerationStore,
+        history: EngineHistory,
         backend: str,
         host_uuid: str,
         reload_failed: Callable[[], bool],
         check_paths: Callable[[plan_pb2.Plan], None],
         capacity: cache_pb2.GatewayCapacity,
+        *,
         memory_tier_off_reason: str | None = None,
     ) -> None:
         self._dataplane = dataplane
         self._generations = generations
+        self._history = history
         self._backend = backend
         self._reload_failed = reload_failed
         self._check_paths = check_paths
@@ -154,6 +160,7 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
                 for state in states
             ],
             announcements=parse_announcements({state.name: state.announcements for state in states}),
+            model_uses=[cache_pb2.ModelUse(**asdict(use)) for use in self._history.model_uses()],
             draining_serials=self._draining_serials(),
             host_uuid=self._host_uuid,
             version=self._version,

@@ -13,8 +13,8 @@ from clustercli.output import to_document
 from clustercli.render import traffic as render
 from clustercli.render.common import time_text
 from clustercli.render.health import STATUS_REQUESTS, fill, notices, status_document
-from clustercli.render.traffic import MEASURES, Document, duration_text
-from controlplane.base.units import format_bytes
+from clustercli.render.traffic import MEASURES, Document
+from controlplane.base.units import duration_text, format_bytes
 from controlplane.health.assessment import HEALTHY
 from controlplane.model.alarms import STARTING
 
@@ -179,8 +179,9 @@ def _cache(traffic: Document, run_command: str) -> Panel:
     ]
     for detail in render.detail_tables(traffic):
         content += [element("h3", "", detail["title"].capitalize()), _text_table(detail)]
-    tokens = traffic["cluster"]["total"]["restored_tokens"]
-    return "Cache", content, [Tile("Tokens restored", f"{tokens:,}", "instead of computed")]
+    total = traffic["cluster"]["total"]
+    caption = f"saved {render.saved_text(total)}" if total["prompt_tokens"] else "instead of computed"
+    return "Cache", content, [Tile("Tokens restored", f"{total['restored_tokens']:,}", caption)]
 
 
 def _text_table(detail: Document) -> Element:

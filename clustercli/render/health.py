@@ -11,6 +11,7 @@ from google.protobuf.message import Message
 
 from akv.v1 import cache_pb2, cluster_pb2
 from clustercli.output import to_document
+from clustercli.render.advice import engine_notes, size_note
 from clustercli.render.status import UNREACHABLE_UNKNOWN
 from clustercli.render.traffic import Document, peer_text, traffic_warnings
 from controlplane.base.units import format_bytes
@@ -39,7 +40,7 @@ def status_document(responses: Mapping[str, Any], errors: Iterable[str]) -> Docu
     has_failure = bool(errors) or any(check["result"] == "failed" for check in checks)
     health, cards = assess(alarms.alarms, listed, has_failure=has_failure)
     readings = {card.xdp_serial: to_document(card) for card in usage.cards if not card.error}
-    return {
+    status = {
         "host": host.host or None,
         "health": health,
         "alarms": list(map(to_document, alarms.alarms)),
@@ -54,6 +55,18 @@ def status_document(responses: Mapping[str, Any], errors: Iterable[str]) -> Docu
         "peers": sorted(map(to_document, listed.peers), key=itemgetter("host", "address")),
         "traffic": _traffic(traffic) if traffic else None,
     }
+    if traffic:
+        checks += map(asdict, engine_notes(traffic["engine_groups"]))
+        checks += map(asdict, size_note(traffic, *_cache_sizes(status)))
+    return status
+
+
+def _cache_sizes(status: Document) -> tuple[int, int]:
+    """Return the capacities of the cards that take new blocks, and of the memory tier. 0 is unknown."""
+    cards = [card for card in status["cards"] if not card["remote"]] or status["cards"]
+    capacities = [card["capacity_bytes"] for card in cards]
+    tier = status["memory_tier"]
+    return sum(capacities) if all(capacities) else 0, tier["size_bytes"] if tier else 0
 
 
 def _memory_tier(gateways: list[Document]) -> Document | None:

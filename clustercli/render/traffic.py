@@ -11,8 +11,10 @@ from rich.table import Table
 from akv.v1 import cache_pb2, cluster_pb2
 from clustercli.output import to_document
 from clustercli.render.common import new_table, version_text
-from controlplane.base.units import format_bytes
+from controlplane.base.units import duration_text, format_bytes
+from controlplane.health.savings import saving_text
 from controlplane.model.misses import MISS_REASONS
+from controlplane.model.token_sources import TOKEN_SOURCES
 
 Document = dict[str, Any]
 
@@ -59,6 +61,18 @@ def totals_text(totals: Document | None) -> dict[str, str]:
 
 def _ratio_text(numbers: Document) -> str:
     return "no lookups" if numbers["hit_ratio"] is None else f"{numbers['hit_ratio']:.1%}"
+
+
+def tokens_text(numbers: Document | None, source: str) -> str:
+    """Format one source of the prompt tokens in a `TrafficTotals` or a `TrafficRates`, with its share."""
+    tokens = numbers["prompt_tokens"] if numbers else {}
+    return (
+        f"{tokens[source]:,} ({tokens[source] / sum(tokens.values()):.1%})" if any(tokens.values()) else "-"
+    )
+
+
+def saved_text(totals: Document) -> str:
+    return saving_text(totals["saved_prefill_seconds"])
 
 
 def _latency_text(numbers: Document) -> str:
@@ -117,7 +131,14 @@ def period_text(traffic: Document) -> str:
     if not traffic["window_seconds"]:
         return f"{totals} Recent rates follow after 25 s."
     window, age = traffic["window_seconds"], traffic["age_seconds"]
-    return f"{totals} Recent rates are averages over {window:.0f} s, until {age:.0f} s ago."
+    return f"{totals} Recent rates are averages over {window_text(window, age)}."
+
+
+def window_text(seconds: float, age_seconds: float) -> str:
+    """Describe the period of the recent rates, which ends earlier only in a cluster."""
+    return (
+        f"{seconds:.0f} s, until {age_seconds:.0f} s ago" if age_seconds >= 1 else f"the last {seconds:.0f} s"
+    )
 
 
 def traffic_warnings(traffic: Document) -> list[str]:
@@ -151,6 +172,11 @@ def detail_tables(traffic: Document) -> list[Document]:
     """Return the `title`, `headings` and `rows` of each non-empty table that explains the hits and misses."""
     tables: list[Document] = [
         {
+            "title": "prompt tokens by source",
+            "headings": ["namespace", "source", "tokens", "recent"],
+            "rows": _source_rows(traffic),
+        },
+        {
             "title": "misses",
             "headings": ["namespace", "reason", "blocks", "of all asked", "recent", "meaning"],
             "rows": _miss_rows(traffic),
@@ -167,6 +193,15 @@ def detail_tables(traffic: Document) -> list[Document]:
         },
     ]
     return [table for table in tables if table["rows"]]
+
+
+def _source_rows(traffic: Document) -> list[list[str]]:
+    return [
+        [series["name"], words, tokens_text(series["total"], source), tokens_text(series["current"], source)]
+        for series in traffic["namespaces"]
+        if series["total"] and series["total"]["prompt_tokens"]
+        for source, words in TOKEN_SOURCES.items()
+    ]
 
 
 def _miss_rows(traffic: Document) -> list[list[str]]:
@@ -249,7 +284,9 @@ def stats_tables(document: Document) -> RenderableType:
     gateways = _text_table(gateway_table(document))
     period = f"{period_text(document)} Each bar is {document['step_seconds']:.0f} s."
     wear = _wear_table(document["usage"])
-    return Group(namespaces, *details, cards, wear, gateways, period, *traffic_warnings(document))
+    total = document["cluster"]["total"]
+    saved = [f"Saved: {saved_text(total)}"] if total and total["prompt_tokens"] else []
+    return Group(namespaces, *saved, *details, cards, wear, gateways, period, *traffic_warnings(document))
 
 
 def _text_table(detail: Document) -> Table:
@@ -324,9 +361,3 @@ def _sparkline(steps: list[float | None]) -> str:
 
 def milliseconds_text(seconds: float) -> str:
     return f"{seconds * 1000:.2g}" if seconds < 0.01 else f"{seconds * 1000:.0f}"
-
-
-def duration_text(seconds: float) -> str:
-    if seconds < 120:
-        return f"{seconds:.0f} s"
-    return f"{seconds / 60:.0f} min" if seconds < 7200 else f"{seconds / 3600:.0f} h"

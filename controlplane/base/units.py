@@ -1,4 +1,4 @@
-"""Parses and formats sizes."""
+"""Parses and formats sizes, and formats durations."""
 
 import math
 import re
@@ -28,3 +28,9 @@ def format_bytes(size: float) -> str:
     """Format a size in the largest binary unit that it reaches, with at most one decimal: `1.5 GiB`."""
     power = min(int(math.log2(max(size, 1)) // 10), len(_BYTE_UNITS) - 1)
     return f"{round(size / 1024**power, 1):g} {_BYTE_UNITS[power]}"
+
+
+def duration_text(seconds: float) -> str:
+    if seconds < 120:
+        return f"{seconds:.0f} s"
+    return f"{seconds / 60:.0f} min" if seconds < 7200 else f"{seconds / 3600:.0f} h"

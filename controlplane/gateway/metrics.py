@@ -13,6 +13,7 @@ from akv.v1 import dataplane_pb2
 from controlplane.base.version import package_version
 from controlplane.model.misses import MISS_REASONS
 from controlplane.model.plan import GatewayPlan
+from controlplane.model.token_sources import TOKEN_SOURCES
 
 PREFIX = "xkv_gateway_"
 
@@ -37,10 +38,12 @@ _BY_REASON = {"misses": "miss_", "lost_puts": "lost_"}
 # failed loads, because the failed GETs are already counted under their own reasons.
 _PROMPT_MISSES = {f"miss_{reason}": reason for reason in MISS_REASONS}
 _SUMMED_MISSES = _PROMPT_MISSES.keys() - {"miss_load_failed"}
+_PROMPT_TOKENS = {f"tokens_{source}": source for source in TOKEN_SOURCES}
 # Suffixes of names, with their replacements and the divisors that convert the values to base units.
 _UNITS = (
     ("_ns_total", "_seconds_total", 1e9),
     ("_us_total", "_seconds_total", 1e6),
+    ("_ms_total", "_seconds_total", 1e3),
     ("_ms", "_seconds", 1e3),
     ("_milli", "", 1e3),
 )
@@ -60,6 +63,12 @@ STATS_HELP = {
     "prompt_blocks": "Blocks of prompts that were looked up.",
     "prompt_hits": "Blocks of prompts that were found.",
     "restored_tokens": "Tokens that engines loaded from the cache instead of computing them.",
+    "prefill_saved_ms": "The engines' estimate of the prefill time that the restored tokens saved.",
+    "tokens_engine": "Tokens of prompts that the engines found in their own caches.",
+    "tokens_memory": "Tokens of prompts that the engines restored from the memory tier.",
+    "tokens_drives": "Tokens of prompts that the engines restored from cards, except those of peers.",
+    "tokens_peers": "Tokens of prompts that the engines restored from the cards of peers.",
+    "tokens_computed": "Tokens of prompts that the engines computed.",
     "reads": "Read requests that returned at least one block.",
     "read_us": "Total duration of the read requests that returned at least one block.",
     "busy": "Requests refused for lack of credits or memory.",
@@ -263,14 +272,19 @@ def _stats_metrics(status: dataplane_pb2.GetStatusResponse) -> Iterator[Metric]:
 def _namespace_metrics(namespaces: Mapping[str, dataplane_pb2.NamespaceStatus]) -> Iterator[Metric]:
     # Kubernetes service discovery already uses the label `namespace`.
     rows = [({"cache_namespace": name}, namespaces[name].counters) for name in sorted(namespaces)]
-    for key in sorted({key for _, counters in rows for key in counters} - _PROMPT_MISSES.keys()):
+    for key in sorted({key for _, counters in rows for key in counters} - {*_PROMPT_MISSES, *_PROMPT_TOKENS}):
         yield _counter(key, [(labels, counters.get(key, 0)) for labels, counters in rows], "namespace_")
-    misses = [
-        (labels | {"reason": reason}, counters.get(key, 0))
-        for labels, counters in rows
-        for key, reason in _PROMPT_MISSES.items()
-    ]
-    yield _family("namespace_prompt_misses_total", "Blocks of prompts that engines did not get.", misses)
+    labelled = (
+        ("misses", "Blocks of prompts that engines did not get.", "reason", _PROMPT_MISSES),
+        ("tokens", "Tokens of the engines' prompts, by their source.", "source", _PROMPT_TOKENS),
+    )
+    for name, description, label, keys in labelled:
+        samples = [
+            (labels | {label: value}, counters.get(key, 0))
+            for labels, counters in rows
+            for key, value in keys.items()
+        ]
+        yield _family(f"namespace_prompt_{name}_total", description, samples)
 
 
 def _latency_metric(histograms: Sequence[dataplane_pb2.LatencyHistogram]) -> Metric:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import socket
 import time
 from collections.abc import Iterable
@@ -12,7 +13,7 @@ from controlplane.base.version import package_commit, package_version
 from controlplane.gateway.traffic import IdleDetector, Reading, SaturationDetector, TrafficSampler
 from controlplane.model.alarms import CONNECTION_LIMIT, INCOMPATIBLE_VERSION, SATURATED, SLOW
 from controlplane.model.compatibility import refusal_between
-from controlplane.model.namespaces import MAX_UNENCRYPTED_PATHS
+from controlplane.model.namespaces import MAX_MODEL_USES, MAX_UNENCRYPTED_PATHS
 from controlplane.model.plan import GatewayPlan
 from controlplane.model.versions import MAX_REFUSAL_CHARS, MAX_REFUSALS
 
@@ -47,6 +48,15 @@ def unencrypted_paths(cards: Iterable[dataplane_pb2.CardStatus]) -> list[str]:
     return sorted({path.address for card in cards for path in card.paths if path.protection == "none"})
 
 
+def _without_figures(report: cache_pb2.ReportGatewayRequest) -> cache_pb2.ReportGatewayRequest:
+    """Return a copy without the fields that change with the traffic, and can wait for a periodic report."""
+    steady = copy.deepcopy(report)
+    steady.ClearField("model_uses")
+    for announcement in steady.announcements:
+        announcement.ClearField("state")
+    return steady
+
+
 class ReportBuilder:
     """Turns dataplane status into reports. Moved blocks and failed copies count from a drain's start."""
 
@@ -60,6 +70,7 @@ class ReportBuilder:
             gateway_id=status.host_uuid,
             draining_serials=status.draining_serials,
             announcements=status.announcements,
+            model_uses=status.model_uses[:MAX_MODEL_USES],
             control_version=cache_pb2.Version(release=package_version(), commit=package_commit()),
             dataplane_version=cache_pb2.Version(release=status.version, commit=status.commit),
             refusals=_refusals(status),
@@ -122,7 +133,7 @@ class GatewayReporter:
         self._memory_tier = status.memory_tier if status.HasField("memory_tier") else None
         self._report.idle = self._idle.is_idle(self._reading)
         self._report.capacity.saturated = self._saturation.was_saturated(self._reading)
-        if self._report != previous or self._idle.has_first_traffic:
+        if _without_figures(self._report) != _without_figures(previous) or self._idle.has_first_traffic:
             self.changed.set()
 
     def next_report(self) -> cache_pb2.ReportGatewayRequest:

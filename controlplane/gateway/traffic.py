@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from akv.v1 import cache_pb2, dataplane_pb2
 from controlplane.model.misses import MISS_REASONS
 from controlplane.model.namespaces import REPORT_TTL_SECONDS
+from controlplane.model.token_sources import TOKEN_SOURCES
 
 # An unacknowledged sample is discarded at this age. The leader detects a duplicate sample only until the
 # gateway's previous report expires, so a later retry could be counted twice.
@@ -25,7 +26,14 @@ SATURATED_SECONDS = 600
 
 # The dataplane counters for the fields of TrafficCounts, in the order that `_counts` unpacks. Cards have no
 # counters for looked-up blocks or for `_NAMESPACE_ONLY`, so these fields are 0 for a card.
-_NAMESPACE_ONLY = ("restored_tokens", "reads", "read_us", *(f"miss_{reason}" for reason in MISS_REASONS))
+_NAMESPACE_ONLY = (
+    "restored_tokens",
+    "reads",
+    "read_us",
+    "prefill_saved_ms",
+    *(f"tokens_{source}" for source in TOKEN_SOURCES),
+    *(f"miss_{reason}" for reason in MISS_REASONS),
+)
 _NAMESPACE_COUNTERS = ("prompt_blocks", "prompt_hits", "bytes_read", "bytes_written", *_NAMESPACE_ONLY)
 _CARD_COUNTERS = (
     "prompt_blocks_total",
@@ -157,7 +165,8 @@ def _increase(before: Sequence[int] | None, after: Sequence[int]) -> Sequence[in
 
 
 def _counts(name: str, values: Sequence[int]) -> cache_pb2.TrafficCounts:
-    blocks, hits, read, written, tokens, reads, read_microseconds, *rest = values
+    blocks, hits, read, written, tokens, reads, read_microseconds, saved, *others = values
+    rest = iter(others)
     return cache_pb2.TrafficCounts(
         name=name,
         prompt_blocks=blocks,
@@ -167,6 +176,8 @@ def _counts(name: str, values: Sequence[int]) -> cache_pb2.TrafficCounts:
         restored_tokens=tokens,
         reads=reads,
         read_microseconds=read_microseconds,
+        saved_prefill_milliseconds=saved,
+        prompt_tokens={source: count for source, count in zip(TOKEN_SOURCES, rest, strict=False) if count},
         misses={reason: count for reason, count in zip(MISS_REASONS, rest, strict=False) if count},
-        lookup_latency=rest[len(MISS_REASONS) :],
+        lookup_latency=rest,
     )

@@ -15,7 +15,7 @@ from akv.v1 import cache_pb2 as pb
 from controlplane.base.request_errors import InvalidRequest, ResourceExhausted
 from controlplane.health.traffic_history import TrafficHistory, parse_sample
 from controlplane.model.alarms import Alarm
-from controlplane.model.fingerprints import group_engines
+from controlplane.model.fingerprints import group_engines, latest_uses
 from controlplane.model.namespaces import REPORT_TTL_SECONDS, REPORT_WARMUP_SECONDS, GatewayReport
 from controlplane.model.nvme import is_uuid
 
@@ -30,6 +30,7 @@ MAX_SUBJECTS = 4096
 MAX_ANNOUNCEMENTS = 10_000
 MAX_VERSION_ALARMS = 32
 MAX_LISTED_GATEWAYS = 1000
+MAX_LISTED_MODEL_USES = 1024
 
 T = TypeVar("T")
 _REPORT = TypeAdapter(GatewayReport)
@@ -97,12 +98,15 @@ class _CertificateReports:
 
 
 class ReportTable:
-    """The reports received in one leadership term, which started at `started_at`. Not thread-safe."""
+    """The reports received in one leadership term, which started at `started_at`. Not thread-safe.
 
-    def __init__(self, started_at: float) -> None:
+    `is_live` is as in `TrafficHistory`.
+    """
+
+    def __init__(self, started_at: float, *, is_live: bool = False) -> None:
         self._certificates: defaultdict[str, _CertificateReports] = defaultdict(_CertificateReports)
         self._complete_at = started_at + REPORT_WARMUP_SECONDS
-        self._history = TrafficHistory(started_at)
+        self._history = TrafficHistory(started_at, is_live=is_live)
 
     def add(self, certificate: str, request: pb.ReportGatewayRequest, now: float) -> None:
         """Replace a gateway's report. Gateway IDs are scoped to the certificate name `certificate`.
@@ -202,6 +206,8 @@ class ReportTable:
                 drain.progress.blocks_moved += report.blocks_moved
                 drain.progress.copies_pending += report.copies_pending
                 drain.progress.copies_failed += report.copies_failed
+        uses = [] if cards_only else latest_uses(use for report in reports for use in report.model_uses)
+        summary.model_uses.extend(pb.ModelUse(**asdict(use)) for use in uses[:MAX_LISTED_MODEL_USES])
         for sent in self._certificates.values():
             for alarm in islice(sent.version_alarms(), MAX_VERSION_ALARMS):
                 summary.version_alarms.add(**asdict(alarm))
@@ -232,6 +238,10 @@ def _fields(message: Message) -> dict[str, object]:
     return {field.name: getattr(message, field.name) for field in message.DESCRIPTOR.fields}
 
 
+def _engine_state(state: pb.EngineState) -> dict[str, object]:
+    return _fields(state) | {"changes": list(map(_fields, state.changes))}
+
+
 def _parse(request: pb.ReportGatewayRequest) -> GatewayReport:
     if not is_uuid(request.gateway_id):
         raise InvalidRequest("gateway_id is not a UUID")
@@ -256,9 +266,9 @@ def _parse(request: pb.ReportGatewayRequest) -> GatewayReport:
             "refusals": tuple(request.refusals),
         },
         "announcements": [
-            {"namespace": row.namespace, "model": row.model, "parts": row.parts, "engines": row.engines}
-            for row in request.announcements
+            _fields(row) | {"state": _engine_state(row.state)} for row in request.announcements
         ],
+        "model_uses": list(map(_fields, request.model_uses)),
     }
     try:
         return _REPORT.validate_python(fields)

@@ -18,11 +18,12 @@ from controlplane.model.misses import LOAD_MISSES, MISS_REASONS
 from controlplane.model.namespace_names import is_namespace_name
 from controlplane.model.namespaces import REPORT_SECONDS
 from controlplane.model.nvme import MAX_CARD_LIMIT, is_serial
+from controlplane.model.token_sources import TOKEN_SOURCES, restored_share
 
 STEP_SECONDS = 10
 HISTORY_STEPS = 30
 WINDOW_STEPS = 6
-# A time step is shown this long after its end, when every gateway has had time to report its counters.
+# In a cluster, a time step is shown this long after its end, when every gateway has had time to report.
 SETTLE_SECONDS = REPORT_SECONDS + 5
 # At most the last MAX_SAMPLE_SECONDS of a sample enter the history, which bounds the work per report.
 MAX_SAMPLE_SECONDS = 30
@@ -44,10 +45,14 @@ LATENCY_BOUNDS = (
     1.0, 2.5, 5.0, 10.0,
 )  # fmt: skip
 
-# The counters of a `TrafficCounts` message, flattened: the seven integers, the latencies and the misses.
+# The counters of a `TrafficCounts` message, flattened: the eight integers, the latencies, the misses and the
+# prompt tokens.
 Counts = Sequence[float]
-_FIRST_MISS = 7 + len(LATENCY_BOUNDS) + 1
-_NO_TRAFFIC: Counts = (0,) * (_FIRST_MISS + len(MISS_REASONS))
+_FIRST_MISS = 8 + len(LATENCY_BOUNDS) + 1
+_FIRST_SOURCE = _FIRST_MISS + len(MISS_REASONS)
+_NO_TRAFFIC: Counts = (0,) * (_FIRST_SOURCE + len(TOKEN_SOURCES))
+# Returns a series' hit ratio from its own counts, and the counts of its scope: see `_series`.
+_Ratio = Callable[[Counts, Counts], float | None]
 
 
 class Sample(NamedTuple):
@@ -78,8 +83,10 @@ def parse_sample(sample: pb.TrafficSample) -> Sample:
 
 def _parse_counts(row: pb.TrafficCounts, is_name: Callable[[str], bool]) -> Counts:
     counts = [row.prompt_blocks, row.prompt_hits, row.read_bytes, row.written_bytes]
-    counts += [row.restored_tokens, row.reads, row.read_microseconds, *row.lookup_latency]
+    counts += [row.restored_tokens, row.reads, row.read_microseconds, row.saved_prefill_milliseconds]
+    counts += row.lookup_latency
     counts += (row.misses.get(reason, 0) for reason in MISS_REASONS)
+    counts += (row.prompt_tokens.get(source, 0) for source in TOKEN_SOURCES)
     if not is_name(row.name) or len(counts) != len(_NO_TRAFFIC) or max(counts) >= MAX_COUNT:
         raise InvalidRequest(f"traffic: invalid name or counts of {row.name[:40]!r}")
     return counts
@@ -136,11 +143,17 @@ class _SeriesTable:
 
 
 class TrafficHistory:
-    """The traffic since `started_at`, the beginning of a leader's term."""
+    """The traffic since `started_at`, the beginning of a leader's term.
 
-    def __init__(self, started_at: float) -> None:
+    With `is_live`, the rates end at the time of the summary, and their last time step is incomplete. The
+    caller must then add a current sample of every gateway before each summary, as one server can.
+    """
+
+    def __init__(self, started_at: float, *, is_live: bool = False) -> None:
         self._started_at = started_at
+        self._is_live = is_live
         self._shown = range(0)
+        self._shown_until = 0.0  # In seconds since `started_at`.
         self._namespaces = _SeriesTable()
         self._cards = _SeriesTable()
 
@@ -158,82 +171,132 @@ class TrafficHistory:
         self._cards.add(certificate, sample.cards, shares)
 
     def summary(self, now: float) -> pb.GetTrafficResponse:
-        """Return the totals, and the rates up to SETTLE_SECONDS ago. The gateway fields are left unset."""
+        """Return the totals and the recent rates. The gateway fields are left unset."""
         self._advance(now)
         namespaces, cards = self._namespaces.series, self._cards.series
-        cluster = {
-            step: _sum(steps[step] for steps in namespaces.values() if step in steps) for step in self._shown
+        cluster = self._sum_by_step(namespaces)
+        cluster_total = _sum(self._namespaces.totals.values())
+        # A card's part of the hit ratio is in proportion to its part of all the cards' hits.
+        card_scope = {
+            step: _with_hits(cluster[step], counts) for step, counts in self._sum_by_step(cards).items()
         }
-        total = _sum(self._namespaces.totals.values())
-        return pb.GetTrafficResponse(
+        card_scope_total = _with_hits(cluster_total, _sum(self._cards.totals.values()))
+        whole = _Traffic(cluster, cluster_total)
+        all_cards = _Traffic(card_scope, card_scope_total)
+        response = pb.GetTrafficResponse(
             total_seconds=now - self._started_at,
-            window_seconds=len(self._shown[-WINDOW_STEPS:]) * STEP_SECONDS,
-            age_seconds=now - self._started_at - self._shown.stop * STEP_SECONDS,
+            window_seconds=self._seconds(self._shown[-WINDOW_STEPS:]),
+            age_seconds=now - self._started_at - self._shown_until,
             step_seconds=STEP_SECONDS,
-            cluster=self._series("", cluster, cluster, _totals(total, total[0])),
-            namespaces=[
-                self._series(name, namespaces.get(name, {}), namespaces.get(name, {}), _totals(own, own[0]))
-                for name, own in sorted(self._namespaces.totals.items())
-            ],
-            cards=[
-                self._series(name, cards.get(name, {}), cluster, _totals(own, total[0]))
-                for name, own in sorted(self._cards.totals.items())
-            ],
+            cluster=self._series("", whole, whole),
         )
+        for name, total in sorted(self._namespaces.totals.items()):
+            own = _Traffic(namespaces.get(name, {}), total)
+            response.namespaces.append(self._series(name, own, own))
+        for name, total in sorted(self._cards.totals.items()):
+            response.cards.append(self._series(name, _Traffic(cards.get(name, {}), total), all_cards))
+        return response
 
     def _advance(self, now: float) -> None:
-        stop = max(0, math.floor((now - self._started_at - SETTLE_SECONDS) / STEP_SECONDS))
+        until = now - self._started_at
+        if not self._is_live:
+            until = math.floor((until - SETTLE_SECONDS) / STEP_SECONDS) * STEP_SECONDS
+        self._shown_until = max(self._shown_until, until)
+        stop = math.ceil(self._shown_until / STEP_SECONDS)
         if stop > self._shown.stop:
             self._shown = range(max(0, stop - HISTORY_STEPS), stop)
             self._namespaces.drop_before(self._shown.start)
             self._cards.drop_before(self._shown.start)
 
-    def _series(
-        self, name: str, own: Mapping[int, Counts], asked: Mapping[int, Counts], total: pb.TrafficTotals
-    ) -> pb.TrafficSeries:
-        """Build the series for the per-step counts in `own`.
+    def _seconds(self, steps: Sequence[int]) -> float:
+        """Return the duration of consecutive time steps."""
+        if not steps:
+            return 0
+        return min((steps[-1] + 1) * STEP_SECONDS, self._shown_until) - steps[0] * STEP_SECONDS
 
-        The hit ratio is the hits in `own` divided by the looked-up blocks in `asked`. For a card, `asked` has
-        the counts of the whole cluster.
-        """
+    def _sum_by_step(self, series: Mapping[str, Mapping[int, Counts]]) -> dict[int, Counts]:
+        return {step: _sum(steps[step] for steps in series.values() if step in steps) for step in self._shown}
+
+    def _series(self, name: str, own: _Traffic, scope: _Traffic) -> pb.TrafficSeries:
+        """Build a series. For a card, `scope` is the cluster with all cards' hits, and otherwise `own`."""
+        # The totals decide the ratio's meaning, because an engine counts a prompt later than it looks it up.
+        has_engines = bool(_prompt_tokens(scope.total))
+        ratio: _Ratio = _block_ratio
+        if has_engines:
+            ratio = _token_ratio if own is scope else _cards_token_ratio
 
         def rates(steps: Sequence[int]) -> pb.TrafficRates:
-            blocks = sum(asked.get(step, _NO_TRAFFIC)[0] for step in steps)
-            return _rates(_sum(own[step] for step in steps if step in own), blocks, len(steps) * STEP_SECONDS)
+            counts = own.during(steps)
+            asked = counts if own is scope else scope.during(steps)
+            return _rates(counts, asked[0], ratio(counts, asked), self._seconds(steps))
 
         window = self._shown[-WINDOW_STEPS:]
         return pb.TrafficSeries(
             name=name,
-            total=total,
+            total=_totals(own.total, scope.total[0], ratio(own.total, scope.total)),
             current=rates(window) if window else None,
             history=[rates([step]) for step in self._shown],
-            missed_blocks=_misses(_sum(own[step] for step in window if step in own)),
+            missed_blocks=_misses(own.during(window)),
         )
+
+
+class _Traffic(NamedTuple):
+    by_step: Mapping[int, Counts]
+    total: Counts
+
+    def during(self, steps: Sequence[int]) -> Counts:
+        if len(steps) == 1:
+            return self.by_step.get(steps[0], _NO_TRAFFIC)
+        return _sum(self.by_step[step] for step in steps if step in self.by_step)
 
 
 def _sum(rows: Iterable[Counts]) -> Counts:
     return list(map(sum, zip(_NO_TRAFFIC, *rows, strict=True)))
 
 
+def _with_hits(counts: Counts, other: Counts) -> Counts:
+    return [counts[0], other[1], *counts[2:]]
+
+
 def _misses(counts: Counts) -> dict[str, float]:
-    return {reason: count for reason, count in zip(MISS_REASONS, counts[_FIRST_MISS:], strict=True) if count}
+    by_reason = zip(MISS_REASONS, counts[_FIRST_MISS:_FIRST_SOURCE], strict=True)
+    return {reason: count for reason, count in by_reason if count}
 
 
-def _hit_ratio(counts: Counts, blocks_asked: float) -> float | None:
+def _prompt_tokens(counts: Counts) -> dict[str, int]:
+    tokens = counts[_FIRST_SOURCE:]
+    if not any(tokens):
+        return {}
+    return {source: _uint64(round(count)) for source, count in zip(TOKEN_SOURCES, tokens, strict=True)}
+
+
+def _block_ratio(counts: Counts, scope: Counts) -> float | None:
     hits = counts[1] - sum(count for reason, count in _misses(counts).items() if reason in LOAD_MISSES)
     # Clamp the ratio, because the counters can be out of step: a card's hits and the looked-up blocks are
     # read at different instants, and a failed load is counted later than its lookup.
-    return min(1.0, max(0.0, hits) / blocks_asked) if blocks_asked else None
+    return min(1.0, max(0.0, hits) / scope[0]) if scope[0] else None
 
 
-def _totals(counts: Counts, blocks_asked: float) -> pb.TrafficTotals:
-    _, _, read, written, tokens, reads, read_microseconds, *latency = counts[:_FIRST_MISS]
+def _token_ratio(counts: Counts, _scope: Counts) -> float | None:
+    return restored_share(_prompt_tokens(counts))
+
+
+def _cards_token_ratio(counts: Counts, scope: Counts) -> float | None:
+    share = restored_share(_prompt_tokens(scope), ("drives", "peers"))
+    return share and share * counts[1] / max(scope[1], 1)
+
+
+def _totals(counts: Counts, blocks_asked: float, hit_ratio: float | None) -> pb.TrafficTotals:
+    _, _, read, written, tokens, reads, read_microseconds, saved_ms, *latency = counts[:_FIRST_MISS]
+    is_saving_known = saved_ms or (_prompt_tokens(counts) and not tokens)
     return pb.TrafficTotals(
-        hit_ratio=_hit_ratio(counts, blocks_asked),
+        hit_ratio=hit_ratio,
         blocks=_uint64(blocks_asked),
         read_bytes=_uint64(read),
         written_bytes=_uint64(written),
         restored_tokens=_uint64(tokens),
+        prompt_tokens=_prompt_tokens(counts),
+        saved_prefill_seconds=saved_ms / 1000 if is_saving_known else None,
         lookup_p50_seconds=_quantile(latency, 0.5),
         lookup_p99_seconds=_quantile(latency, 0.99),
         mean_read_seconds=read_microseconds / 1e6 / reads if reads else None,
@@ -247,10 +310,11 @@ def _uint64(count: float) -> int:
     return min(int(count), _MAX_TOTAL)
 
 
-def _rates(counts: Counts, blocks_asked: float, seconds: float) -> pb.TrafficRates:
-    _, _, read, written, _, reads, read_microseconds, *latency = counts[:_FIRST_MISS]
+def _rates(counts: Counts, blocks_asked: float, hit_ratio: float | None, seconds: float) -> pb.TrafficRates:
+    _, _, read, written, _, reads, read_microseconds, _, *latency = counts[:_FIRST_MISS]
     return pb.TrafficRates(
-        hit_ratio=_hit_ratio(counts, blocks_asked),
+        hit_ratio=hit_ratio,
+        prompt_tokens=_prompt_tokens(counts),
         blocks_per_second=blocks_asked / seconds,
         read_bytes_per_second=read / seconds,
         written_bytes_per_second=written / seconds,

@@ -17,6 +17,61 @@ MAX_PER_NAMESPACE = 16
 MAX_PER_GATEWAY = 128
 MAX_LISTED = 256
 MAX_LISTED_NAMES = 3
+MAX_CHANGES = 4
+
+Name = Annotated[str, Field(pattern=f"^{MODEL_PATTERN}$")]
+Words = Annotated[str, Field(pattern="^[A-Za-z0-9 ]{1,48}$")]
+_Count = Annotated[int, Field(ge=0, lt=2**64)]
+_MAX_COUNT = 2**64 - 1
+
+
+@dataclass(frozen=True, slots=True)
+class EngineChange:
+    """Mirrors the message `EngineChange`."""
+
+    name: Words
+    before: Name
+    after: Name
+
+
+@dataclass(frozen=True, slots=True)
+class EngineState:
+    """What engines report about their use of the cache. Mirrors the message `EngineState`."""
+
+    kv_bytes: _Count = 0
+    min_tokens: Annotated[int, Field(ge=0, lt=2**32)] = 0
+    short_prompts: _Count = 0
+    unrepeated_prompts: _Count = 0
+    changes: Annotated[tuple[EngineChange, ...], Field(max_length=MAX_CHANGES)] = ()
+
+
+def combine_states(states: Sequence[EngineState]) -> EngineState:
+    """Return the state of several engines that have the same fingerprint."""
+    return EngineState(
+        kv_bytes=min(sum(state.kv_bytes for state in states), _MAX_COUNT),
+        min_tokens=max(state.min_tokens for state in states),
+        short_prompts=min(sum(state.short_prompts for state in states), _MAX_COUNT),
+        unrepeated_prompts=min(sum(state.unrepeated_prompts for state in states), _MAX_COUNT),
+        # As soon as one engine restores blocks, the cache is warm for all of them.
+        changes=min((state.changes for state in states), key=len),
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class ModelUse:
+    """Mirrors the message `ModelUse`."""
+
+    namespace: Annotated[str, AfterValidator(check_namespace_name)]
+    model: Name
+    last_used: Annotated[float, Field(ge=0, le=1e11)]
+
+
+def latest_uses(uses: Iterable[ModelUse]) -> list[ModelUse]:
+    """Return the last use of each model in each namespace. The latest comes first."""
+    latest: dict[tuple[str, str], ModelUse] = {}
+    for use in sorted(uses, key=lambda use: -use.last_used):
+        latest.setdefault((use.namespace, use.model), use)
+    return list(latest.values())
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,9 +79,10 @@ class Announcement:
     """A fingerprint that engines announced to a gateway. Mirrors the message `EngineAnnouncement`."""
 
     namespace: Annotated[str, AfterValidator(check_namespace_name)]
-    model: Annotated[str, Field(pattern=f"^{MODEL_PATTERN}$")]
+    model: Name
     parts: Annotated[str, Field(pattern=f"^{PARTS_PATTERN}$")]
     engines: Annotated[int, Field(ge=1, le=65_536)]
+    state: EngineState = EngineState()
 
 
 @dataclass(slots=True)
@@ -39,6 +95,7 @@ class EngineGroup:
     engines: int
     hosts: list[str]
     differing_parts: list[str]
+    state: EngineState
 
 
 def group_engines(announced: Iterable[tuple[str, Announcement]]) -> tuple[list[EngineGroup], int]:
@@ -78,6 +135,7 @@ def _merge(members: Sequence[tuple[str, Announcement]]) -> EngineGroup:
         engines=sum(member.engines for _, member in members),
         hosts=sorted({host for host, _ in members})[:MAX_LISTED_NAMES],
         differing_parts=[],
+        state=combine_states([member.state for _, member in members]),
     )
 
 

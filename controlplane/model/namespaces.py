@@ -7,7 +7,7 @@ from typing import Annotated
 
 from pydantic import AfterValidator, Field
 
-from controlplane.model.fingerprints import MAX_PER_GATEWAY, Announcement
+from controlplane.model.fingerprints import MAX_PER_GATEWAY, Announcement, ModelUse
 from controlplane.model.namespace_names import check_namespace_name
 from controlplane.model.nvme import MAX_CARD_LIMIT
 from controlplane.model.versions import GatewayVersions
@@ -20,6 +20,7 @@ REPORT_TTL_SECONDS = 75
 REPORT_WARMUP_SECONDS = 2 * REPORT_SECONDS
 # A report names only the first of a gateway's unencrypted paths, because a cluster may have thousands.
 MAX_UNENCRYPTED_PATHS = 8
+MAX_MODEL_USES = 32
 
 # The names of the dataplane's `CardFault` values. Any other name becomes "other", so that a gateway cannot
 # fill an alarm with arbitrary fault names.
@@ -80,6 +81,7 @@ class GatewayReport:
     # The ID of the latest `TrafficSample`.
     sample_id: int
     announcements: Annotated[tuple[Announcement, ...], Field(max_length=MAX_PER_GATEWAY)]
+    model_uses: Annotated[tuple[ModelUse, ...], Field(max_length=MAX_MODEL_USES)]
     versions: GatewayVersions
     capacity: GatewayCapacity
     memory_tier: MemoryTier | None

@@ -5,9 +5,8 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
-import time
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from dataclasses import asdict
 
 import grpc
@@ -27,7 +26,6 @@ from controlplane.server.namespaces import clear_namespace, list_namespaces
 
 _MAX_CALLS = 32
 _CALL_SECONDS = 120.0
-_REPORT_SECONDS = 1.0
 
 
 class _Handlers:
@@ -37,9 +35,7 @@ class _Handlers:
         self.host = socket.gethostname()
 
     async def get_traffic(self, _call: Call) -> cache_pb2.GetTrafficResponse:
-        with suppress(TimeoutError):  # After a timeout, the response has the previous report and its age.
-            await asyncio.wait_for(self._gateway.report(), _REPORT_SECONDS)
-        traffic = self._gateway.reports.traffic(time.monotonic())
+        traffic = await self._gateway.traffic()
         if self._server.discovery:
             traffic.from_peers.CopyFrom(self._server.peer_reads.summary(traffic.cluster.total.read_bytes))
         return traffic

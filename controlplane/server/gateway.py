@@ -13,7 +13,7 @@ from pathlib import Path
 import aiohttp
 import yaml
 
-from akv.v1 import dataplane_pb2
+from akv.v1 import cache_pb2, dataplane_pb2
 from controlplane.base.files import write_atomically
 from controlplane.base.logging import get_logger
 from controlplane.base.programs import python_module
@@ -36,6 +36,7 @@ log = get_logger("server")
 _POLL_SECONDS = 2.0
 # Timeout of a liveness probe. A probe must fit into clustercli's deadline.
 _PROBE_SECONDS = 3.0
+_REPORT_SECONDS = 1.0
 _STARTUP_SECONDS = 120.0
 _NO_CERTIFICATE = ""
 
@@ -150,7 +151,7 @@ class Gateway:
         self.control = ControlTask(config_file, new_source)
         self.parts = [self.dataplane, self.control]
         self._configure(settings)
-        self.reports = ReportTable(time.monotonic())
+        self.reports = ReportTable(time.monotonic(), is_live=True)
         self.client = DataplaneClient(self.config.dataplane_socket)
         self._reporter = GatewayReporter()
         self._report_lock = asyncio.Lock()
@@ -207,6 +208,12 @@ class Gateway:
             except RequestError as error:
                 log.warning("Gateway report refused", error=str(error))
             self._reporter.acknowledge()
+
+    async def traffic(self) -> cache_pb2.GetTrafficResponse:
+        """Return the traffic until now. If the dataplane is slow, return the previous report with its age."""
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self.report(), _REPORT_SECONDS)
+        return self.reports.traffic(time.monotonic())
 
     async def collect_reports(self) -> None:
         """Call `report` at intervals until cancelled."""

@@ -15,7 +15,9 @@ from controlplane.base.config.errors import ConfigError
 from controlplane.base.disk_errors import error_text, require_free_space
 from controlplane.base.logging import get_logger
 from controlplane.base.tasks import cancel_and_wait, take_event, until_first
+from controlplane.base.units import format_bytes
 from controlplane.gateway.server_paths import Movable
+from controlplane.health.savings import saving_text
 from controlplane.server.api import serve_api
 from controlplane.server.card import CardHost
 from controlplane.server.child import HANG_SECONDS, Child
@@ -23,6 +25,7 @@ from controlplane.server.components import Server, ServerOptions
 from controlplane.server.drives.access import DriveAccess
 from controlplane.server.drives.plan import CardSpec
 from controlplane.server.errors import ServerError
+from controlplane.server.gateway import Gateway
 from controlplane.server.health.monitor import monitor, publish_state
 from controlplane.server.health.snapshot import Snapshot
 from controlplane.server.peers.protocol import PEER_PORT
@@ -99,7 +102,20 @@ async def _serve_once(
             tasks += _start(stack, [server.discovery.run(server.gateway)])
         stack.callback(server.endpoint.stopping.set)
         await until_first(stop.wait(), _announce_and_monitor(server, announce), _raise_crash(tasks))
+        if stop.is_set() and server.mode.serves_api and server.gateway:
+            await _print_summary(server.gateway)
     return replace(options, settings=server.settings)
+
+
+async def _print_summary(gateway: Gateway) -> None:
+    """Print what the cache did for its engines, before their user has moved on to the next command."""
+    total = (await gateway.traffic()).cluster.total
+    if total.prompt_tokens:
+        saved = saving_text(total.saved_prefill_seconds if total.HasField("saved_prefill_seconds") else None)
+        stored = format_bytes(total.written_bytes)
+        print(
+            f"akv: restored {total.restored_tokens:,} tokens, saved {saved}, and stored {stored}", flush=True
+        )
 
 
 async def configure_at_start(server: Server) -> None:

@@ -20,7 +20,7 @@ from akv_client._transport.io_thread import IoThread
 from akv_client.config import ClientConfig, check_timeout
 from akv_client.errors import ClientError, GatewayUnavailableError, ProtocolError
 from akv_client.request import Completion, Request
-from akv_client.values import Buffer, GetResult, Key, LoadMiss, Status, Value
+from akv_client.values import Buffer, GetResult, Key, LoadMiss, Status, TokenSource, Value
 
 _T = TypeVar("_T")
 
@@ -383,7 +383,31 @@ class Client:
         if tokens > 0:
             self._transport.count_outcome(wire.RESTORED_TOKENS, tokens)
 
-    def announce(self, fingerprints: Mapping[str, Mapping[str, str]]) -> None:
+    def count_prompt_tokens(self, tokens: Mapping[TokenSource, int]) -> None:
+        """Report all tokens of a prompt by their source. Call this on only one rank.
+
+        The namespace's hit ratio is then computed from these tokens instead of the blocks of the lookups.
+        """
+        for source, count in tokens.items():
+            if count > 0:
+                self._transport.count_outcome(source, count)
+
+    def count_saved_prefill(self, seconds: float) -> None:
+        """Report the estimated time that the engine would have needed to compute its restored tokens."""
+        if (milliseconds := round(seconds * 1000)) > 0:
+            self._transport.count_outcome(wire.PREFILL_SAVED_MS, milliseconds)
+
+    def engine_history(self, *, timeout: float | None = None) -> list[dict[str, Any]]:
+        """Return the engines that have used the namespace through this gateway, or an empty list on failure.
+
+        docs/reference/protocol.md describes the entries under STATS.
+        """
+        call = calls.make_call(wire.STATS, (), self._timeout(timeout), flags=wire.HISTORY)
+        return self._execute(call, calls.history_result)
+
+    def announce(
+        self, fingerprints: Mapping[str, Mapping[str, str]], state: Mapping[str, object] | None = None
+    ) -> None:
         """Publish this engine's fingerprints for `clustercli stats`, replacing earlier ones. Does not block.
 
         The client resends the fingerprints in every new session. The gateway ignores a model that exceeds the
@@ -393,8 +417,9 @@ class Client:
             fingerprints: Maps up to 16 model names to the parts of each model's fingerprint. A model has up
                 to 24 parts. Each part has a name of up to 24 lowercase letters, digits or underscores, and a
                 digest of 8 hexadecimal digits.
+            state: The engine's state, which docs/reference/protocol.md describes under ANNOUNCE.
         """
-        self._transport.announce(wire.encode_announcement(fingerprints))
+        self._transport.announce(wire.encode_announcement(fingerprints, state))
 
     def _timeout(self, timeout: float | None) -> float:
         return self.config.timeout if timeout is None else check_timeout(timeout)

@@ -48,6 +48,24 @@ class LoadMiss(IntEnum):
     UNUSABLE = 6
 
 
+class TokenSource(IntEnum):
+    """The place from which an engine got the KV of a prompt's token.
+
+    Attributes:
+        ENGINE: The engine's own caches, or another connector.
+        MEMORY: The gateway's memory tier.
+        OWN_CARD: A card that `Request.own_card` stands for.
+        OTHER_CARD: Any other card. It counts as a peer's card if the gateway has peers.
+        COMPUTED: The engine computed the token.
+    """
+
+    ENGINE = 258
+    MEMORY = 259
+    OWN_CARD = 260
+    OTHER_CARD = 261
+    COMPUTED = 262
+
+
 class GetResult(NamedTuple):
     """Outcome of reading one key. `length` is the value's size in bytes for OK and TOO_SMALL, otherwise 0."""
 

@@ -40,6 +40,7 @@ inline constexpr std::uint16_t kAnchored = 2;
 inline constexpr std::uint16_t kTrailing = 4;     // PUT: later blocks do not depend on these values
 inline constexpr std::uint16_t kNoCopy = 8;       // GET: keep no copy of values from other servers
 inline constexpr std::uint16_t kMemoryOnly = 16;  // PUT: give the values only to the memory tier
+inline constexpr std::uint16_t kHistory = 32;     // STATS: list the engines that have used the namespace
 
 // No card has this id, so that a client can use it for the memory tier.
 inline constexpr std::uint32_t kMemoryCard = 0xFFFFFFFF;
@@ -114,8 +115,21 @@ enum class MissReason : std::uint8_t {
 inline constexpr std::array kMissReasonNames{"lookup_absent",   "lookup_unavailable", "lookup_timeout",
                                              "lookup_declined", "load_declined",      "load_failed",
                                              "load_unusable"};
-// The selector of a REPORT that counts the tokens that an engine restored. Lower values are for MissReason.
-inline constexpr std::uint16_t kRestoredTokens = 256;
+
+// The selectors of a REPORT for the figures that only an engine knows. Lower values are for MissReason.
+enum class EngineCounter : std::uint16_t {
+  restored_tokens = 256,
+  prefill_saved_ms,
+  // The tokens of prompts by their source.
+  tokens_engine,
+  tokens_memory,
+  tokens_drives,
+  tokens_peers,
+  tokens_computed,
+};
+inline constexpr std::array kEngineCounterNames{"restored_tokens", "prefill_saved_ms", "tokens_engine",
+                                                "tokens_memory",   "tokens_drives",    "tokens_peers",
+                                                "tokens_computed"};
 
 // The structures below are sent in their in-memory representation.
 static_assert(std::endian::native == std::endian::little);
@@ -177,7 +191,7 @@ struct ReportBody {
   std::uint64_t hits_discarded{0};
   std::uint64_t puts_too_large{0};
   std::uint32_t amount{0};
-  std::uint32_t selector{0};  // a MissReason or kRestoredTokens; a newer client may send other values
+  std::uint32_t selector{0};  // a MissReason or an EngineCounter; a newer client may send other values
 };
 
 inline constexpr std::size_t kHeaderBytes = sizeof(Header);

@@ -15,6 +15,7 @@ from akv.cli.local import LocalCard, LocalCluster, LocalGateway, WaitTimeoutErro
 from akv.v1.cache_pb2 import EngineAnnouncement
 from bench.vllm.server import Completion
 from controlplane.model.misses import LOOKUP_MISSES, MISS_REASONS
+from controlplane.model.token_sources import TOKEN_SOURCES
 
 # A small tier, because every gateway spends CPU time on faulting in its pages.
 MEMORY_TIER = {"memory_tier_size": 64 << 20}
@@ -113,6 +114,12 @@ class EngineTestbed:
             lambda: (self.misses() - before).total() >= expected.total(), f"the misses {expected}"
         )
         assert self.misses() - before == expected, self.misses() - before
+
+    def prompt_tokens(self) -> Counter[str]:
+        """Return the gateways' counts of prompt tokens by source."""
+        statuses = (gateway.status() for gateway in self.cluster.gateways)
+        counters = [namespace.counters for status in statuses for namespace in status.namespaces.values()]
+        return Counter({name: sum(each[f"tokens_{name}"] for each in counters) for name in TOKEN_SOURCES})
 
     @contextmanager
     def expect_restored(self) -> Iterator[list[int]]:

@@ -354,7 +354,7 @@ def serve(  # noqa: PLR0913
 
     def choose() -> StartPlan:
         plan = planner().prepare() if prepare else planner().plan()
-        if named_drives and not plan.options.unconfirmed:
+        if named_drives and not plan.options.unconfirmed and not automatic:
             print_unused_files(paths, plan.cards)
         return plan
 
@@ -370,8 +370,7 @@ def serve(  # noqa: PLR0913
         return
     with nullcontext() if automatic else _lock(paths, before_takeover=lambda: planner().check()):
         cards_are_optional = names_cards(chosen) and not named_drives
-        on_start = require_a_card if automatic else announce
-        _run_server(options, user, choose, on_start, cards_are_optional=cards_are_optional)
+        _run_server(options, user, choose, automatic=automatic, cards_are_optional=cards_are_optional)
 
 
 def _validate(
@@ -445,8 +444,8 @@ def _run_server(
     options: ServerOptions,
     user: pwd.struct_passwd | None,
     choose: Callable[[], StartPlan],
-    on_start: service.Announce,
     *,
+    automatic: bool,
     cards_are_optional: bool,
 ) -> None:
     """Prepare the locked directories, plan the cards with `choose`, and serve until a stop signal."""
@@ -465,8 +464,10 @@ def _run_server(
         plan = StartPlan([], options)
         with _tolerate_failure("Starting without cards", when=cards_are_optional):
             plan = choose()
+        on_start = require_a_card if automatic else announce
         asyncio.run(service.serve(_access_drives(plan.cards, user, options), plan.options, on_start))
-    print("Stopped. The drives keep their blocks.")
+    if not automatic:
+        print("Stopped. The drives keep their blocks.")
 
 
 @contextmanager

@@ -7,20 +7,25 @@ from collections.abc import Iterator
 from clustercli.render.health import fill, notices
 from clustercli.render.traffic import (
     Document,
-    duration_text,
     eviction_text,
     milliseconds_text,
     peer_text,
     rates_text,
+    saved_text,
+    tokens_text,
     totals_text,
+    window_text,
 )
-from controlplane.base.units import format_bytes
+from controlplane.base.units import duration_text, format_bytes
 from controlplane.health.assessment import CONNECTED, HEALTHY
+from controlplane.model.token_sources import TOKEN_SOURCES
 
 # There can be 64 cards or peers, which would not fit on the screen.
 _MAX_LISTED = 8
 _LABEL_COLUMNS = 12
 _TOTAL_COLUMNS = 26
+_SOURCE_COLUMNS = 16
+_TOKEN_COLUMNS = 20
 _LOCAL_IO_LABELS = {"local-reads": "Local reads", "local-writes": "Local writes"}
 
 
@@ -31,6 +36,7 @@ def status_text(status: Document) -> str:
     sections = [
         _summary(status, own_cards or status["cards"]),
         _traffic(status["traffic"]) if status["traffic"] else (),
+        _sources(status["traffic"]) if status["traffic"] else (),
         _cards(listed, status["host"]),
         _local_io(status["checks"]) if any(card["serving"] for card in listed) else (),
         [*_peers(status["peers"], status["cards"]), *_network(status["checks"])],
@@ -74,16 +80,29 @@ def _memory_tier(tier: Document | None) -> str:
 def _traffic(traffic: Document) -> Iterator[str]:
     total = totals_text(traffic["total"])
     recent = rates_text(traffic["recent"])
-    window = f"{traffic['recent_seconds']:.0f} s, until {traffic['recent_age_seconds']:.0f} s ago"
+    window = window_text(traffic["recent_seconds"], traffic["recent_age_seconds"])
     recent_heading = f"recent ({window})" if traffic["recent"] else "recent"
     yield _row("", f"total ({duration_text(traffic['total_seconds'])})", recent_heading)
     yield _row("Hit ratio:", total["hit_ratio"], recent["hit_ratio"])
     yield _row("Restored:", f"{traffic['total']['restored_tokens']:,} tokens")
+    if traffic["total"]["prompt_tokens"]:
+        yield _row("Saved:", saved_text(traffic["total"]))
     yield _row("Read:", total["read"], recent["read"])
     if traffic["from_peers"]:
         yield from _from_peers(traffic["from_peers"])
     yield _row("Mean read:", _read_time(traffic["total"]), _read_time(traffic["recent"]))
     yield _row("Written:", total["write"], recent["write"])
+
+
+def _sources(traffic: Document) -> Iterator[str]:
+    if not traffic["total"]["prompt_tokens"]:
+        return
+    yield "Prompt tokens by source:"
+    for source, words in TOKEN_SOURCES.items():
+        if source != "peers" or traffic["from_peers"]:
+            total = tokens_text(traffic["total"], source)
+            recent = tokens_text(traffic["recent"], source)
+            yield f"  {words:<{_SOURCE_COLUMNS}}{total:<{_TOKEN_COLUMNS}}  {recent}"
 
 
 def _from_peers(reads: Document) -> Iterator[str]:

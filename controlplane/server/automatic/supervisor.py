@@ -30,6 +30,8 @@ from controlplane.server.automatic.protocol import (
 )
 
 _POLL_SECONDS = 0.1
+# The lock of an engine that has exited is released within this time, and the server then stops.
+_EXIT_SECONDS = 2.0
 
 
 class Supervisor:
@@ -51,6 +53,9 @@ class Supervisor:
         self._listener = listener
         self._engines_lock = engines_lock
         self._stderr_of: dict[socket.socket, int] = {}
+        # The stderr of the last engine that has exited, which gets the server's last lines.
+        self._last_stderr: int | None = None
+        self._last_exit = Deadline(0)
         self._waiting: set[socket.socket] = set()
         self._successor: socket.socket | None = None
         self._is_ready = False
@@ -63,6 +68,7 @@ class Supervisor:
         os.set_blocking(self._output, False)
         self._server = subprocess.Popen(
             [*child_guard.guard_prefix(), *command],
+            stdout=write_end,
             stderr=write_end,
             env=os.environ | {"NOTIFY_SOCKET": "@" + self._notifications.getsockname()[1:].decode()},
         )
@@ -80,6 +86,8 @@ class Supervisor:
             # Check before replying, so that no engine is told to use a server that is about to stop.
             if not self._is_needed():
                 self.stop()
+            if self._stop_deadline is None and (self._stderr_of or self._last_exit.expired):
+                self._close_last_stderr()
             if self._is_ready and self._stop_deadline is None:
                 self._reply_to_waiting(Message.READY)
         self._server.kill()
@@ -122,11 +130,18 @@ class Supervisor:
         if message is Message.TAKE_OVER and self._successor is None:
             self._successor = connection
             return
-        # Close the engine's stderr. A pipe's reader would otherwise see no EOF until the last engine exits.
         if connection in self._stderr_of:
-            os.close(self._stderr_of.pop(connection))
+            self._close_last_stderr()
+            self._last_stderr = self._stderr_of.pop(connection)
+            self._last_exit = Deadline(_EXIT_SECONDS)
         self._waiting.discard(connection)
         connection.close()
+
+    def _close_last_stderr(self) -> None:
+        """Close an exited engine's stderr. A pipe's reader would otherwise wait for the server's end."""
+        if self._last_stderr is not None:
+            os.close(self._last_stderr)
+            self._last_stderr = None
 
     def _reply_to_waiting(self, message: Message) -> None:
         while self._waiting:
@@ -151,7 +166,7 @@ class Supervisor:
 
     def _distinct_outputs(self) -> list[int]:
         outputs = {}
-        for descriptor in self._stderr_of.values():
+        for descriptor in filter(None, (*self._stderr_of.values(), self._last_stderr)):
             with suppress(OSError):
                 status = os.fstat(descriptor)
                 outputs[status.st_dev, status.st_ino] = descriptor

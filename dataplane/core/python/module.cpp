@@ -97,7 +97,10 @@ DataplaneConfig to_config(const Settings& settings) {
   settings.read("io_timeout_ms", config.limits.io_timeout);
   settings.read("io_timeout_strikes", config.io_timeout_strikes);
   settings.read("lookup_timeout_ms", config.limits.lookup_timeout);
-  if (settings.get<std::string>("placement") == "local") settings.read("own_cards", config.own_cards);
+  if (settings.get<std::string>("placement") == "local") {
+    settings.read("own_cards", config.own_cards);
+    settings.read("dynamic_devices", config.limits.has_peers);
+  }
   config.start_clean = settings.get<int>("start_clean") != 0;
   config.digests = to_digest_policy(settings.get<std::string>("nvme_tcp_digests"));
   // Values that dataplane/process.py derives from gateway.yaml and from the host.
@@ -246,6 +249,7 @@ void bind_namespaces(nb::module_& module) {
       .def("set_adopted_clears", &NamespaceTable::set_adopted_clears, "count"_a)
       .def("set_saved", &NamespaceTable::set_saved, "number"_a)
       .def("set_shared", &NamespaceTable::set_shared, "default_generation"_a, "generations"_a, "included"_a)
+      .def("set_histories", &NamespaceTable::set_histories, "histories"_a)
       .def("status", &NamespaceTable::status)
       .def_prop_ro("clear_fd", &NamespaceTable::clear_fd);
 }

@@ -5,6 +5,7 @@ The constants repeat core/wire_format.hpp, and a test compares the two.
 
 from __future__ import annotations
 
+import json
 import re
 import struct
 from collections.abc import Iterable, Mapping
@@ -37,6 +38,7 @@ ANCHORED = 2
 TRAILING = 4
 NO_COPY = 8
 MEMORY_ONLY = 16
+HISTORY = 32
 
 # Frame statuses.
 AUTH_REQUIRED = 2
@@ -51,8 +53,9 @@ _REFUSALS = {
 
 # The miss reason of a lookup that the engine skipped. `LoadMiss` has the reasons that apply after a lookup.
 LOOKUP_DECLINED = 3
-# The selector of a REPORT that counts restored tokens instead of misses.
+# The selectors of a REPORT that count no misses. `TokenSource` has the others.
 RESTORED_TOKENS = 256
+PREFILL_SAVED_MS = 257
 
 KEY_BYTES = 32
 ENTRY_BYTES = 48
@@ -127,15 +130,25 @@ def _encode_key(key: Any) -> bytes:
     return raw if len(raw) == KEY_BYTES else blake2b(raw, digest_size=KEY_BYTES).digest()
 
 
-def encode_announcement(fingerprints: Mapping[str, Mapping[str, str]]) -> bytes:
-    """Return the body of an ANNOUNCE frame. Models that do not fit in MAX_ANNOUNCEMENT_BYTES are omitted."""
-    body = b""
+def printable_name(text: str) -> str:
+    """Return a model's name or a setting's value in the form that an ANNOUNCE frame allows."""
+    # Remove the user information and query of a URL, because they may contain credentials.
+    name = re.sub(r"(?<=://)[^/]*@|\?.*", "", text)
+    return re.sub(r"[^!-~]", "_", name)[-MAX_MODEL_NAME:] or "unnamed"
+
+
+def encode_announcement(
+    fingerprints: Mapping[str, Mapping[str, str]], state: Mapping[str, object] | None = None
+) -> bytes:
+    """Return the body of an ANNOUNCE frame. Lines that do not fit in MAX_ANNOUNCEMENT_BYTES are omitted."""
+    lines = []
     for model, parts in fingerprints.items():
-        # Remove the user information and query of a URL, because they may contain credentials.
-        name = re.sub(r"(?<=://)[^/]*@|\?.*", "", model)
-        name = re.sub(r"[^!-~]", "_", name)[-MAX_MODEL_NAME:] or "unnamed"
         digests = " ".join(f"{part}={digest}" for part, digest in sorted(parts.items()))
-        line = f"{name} {digests}\n".encode()
+        lines.append(f"{printable_name(model)} {digests}\n".encode())
+    if state is not None:
+        lines.append(f"{json.dumps(state)}\n".encode())
+    body = b""
+    for line in lines:
         if len(body) + len(line) <= MAX_ANNOUNCEMENT_BYTES:
             body += line
     return body

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
-from typing import NoReturn
+from typing import Any, NoReturn
 
 from akv_client._memory.buffers import pin_buffer
 from akv_client._native import Call
@@ -134,6 +134,15 @@ def delete_result(call: Call) -> list[bool]:
 
 def clear_result(call: Call) -> bool:
     return bool(call.results()[0])
+
+
+def history_result(call: Call) -> list[dict[str, Any]]:
+    """Return the engines of a reply. A gateway that keeps no history replies with its counters instead."""
+    try:
+        engines = json.loads(call.text())
+    except (ValueError, RecursionError):
+        return []
+    return engines if isinstance(engines, list) else []
 
 
 def stats_result(call: Call) -> dict[str, int] | None:

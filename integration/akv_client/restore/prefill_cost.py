@@ -48,6 +48,11 @@ class PrefillCost:
         self._first_token = 1 / _ASSUMED_TOKENS_PER_SECOND
         self._growth = self._first_token / _ASSUMED_DOUBLING_POSITION
 
+    @property
+    def measured(self) -> tuple[float, float] | None:
+        """The seconds for a prompt's first token and their growth per position, once a step was measured."""
+        return (self._first_token, self._growth) if self._typical else None
+
     def seconds(self, span: range) -> float:
         """Return the time that the GPU needs for a span, if it does nothing else."""
         return len(span) * (self._first_token + self._growth * (span.start + span.stop) / 2)

@@ -37,6 +37,7 @@ from akv_client.sglang.guard import BATCH_SLOTS, PageGuard
 from akv_client.sglang.hicache_hooks import install_hooks
 from akv_client.sglang.page_identity import check_settings, describe_model, describe_rank
 from akv_client.sglang.pages import HostPages
+from akv_client.sglang.prompts import PromptCounter
 from akv_client.sglang.restore.load_planner import PlannedLoad
 from akv_client.sglang.restore.prefetch import LocalPrefix, Miss, Prefetch
 from akv_client.sglang.restore.prefetcher import Prefetcher
@@ -48,6 +49,7 @@ from akv_client.transfer.card_queue import Direction, Outcome
 from akv_client.transfer.gateway import Block, Gateway, Reply, block_size
 from akv_client.transfer.memory_tier import keep_in_memory
 from akv_client.transfer.parts import Part
+from akv_client.usage.meter import Meter
 from akv_client.values import MEMORY_CARD, LoadMiss
 
 logger = logging.getLogger(__name__)
@@ -93,6 +95,7 @@ class _ThreadState(threading.local):
     Attributes:
         card: The card of the thread's last lookup.
         local_prefixes: The starts of that lookup's hit that are nearer than `card`.
+        near_pages: The number of that hit's pages that need only the memory tier, and that need no peer.
         only_pages: If not None, the thread's lookups stop at the first page that is not among these.
         prefetch: The hit that the thread loads.
         planned_pools: The pools that the `PlannedLoad` of `prefetch` covers.
@@ -104,6 +107,7 @@ class _ThreadState(threading.local):
 
     card = 0
     local_prefixes: tuple[LocalPrefix, ...] = ()
+    near_pages: tuple[int, int] = (0, 0)
     only_pages: frozenset[str] | None = None
     prefetch: Prefetch | None = None
     planned_pools: Sequence[str] = ()
@@ -129,6 +133,7 @@ class AkvStorage(hicache.HiCacheStorage):
 
     Attributes:
         prefetcher: Owns the state of this rank's hits.
+        prompts: Counts the prompts, and announces the engine. None on all ranks but the first.
         turns: Repeats the lookups of queued requests.
         verification: Builds the reports for `akv verify`.
 
@@ -163,6 +168,8 @@ class AkvStorage(hicache.HiCacheStorage):
         weight_tagger.options.put(self._options)
         self._metrics = MetricsExporter(self._store)
         self.prefetcher = Prefetcher(self._store, self._count_miss)
+        meter = Meter(self._store.client, self.prefetcher.cost, logger)
+        self.prompts = PromptCounter(meter, config) if self._is_first_rank else None
         self.turns = Turns()
         self.verification = VerificationReporter(self._store, config.dp_rank)
         self._thread = _ThreadState()
@@ -226,9 +233,6 @@ class AkvStorage(hicache.HiCacheStorage):
                 return
             self.verification.fingerprint = parts
             self._metrics.set_fingerprint(parts)
-            # Only the first rank announces, because each has a `layout` of its own.
-            if self._is_first_rank:
-                self._store.client.announce({self._config.model_name or "": parts})
             logger.info("akv: fingerprint parts: %s", format_parts(parts))
 
     def exists(self, key: str) -> bool:
@@ -258,6 +262,7 @@ class AkvStorage(hicache.HiCacheStorage):
         deadline = time.monotonic() + self._options.lookup_timeout
         self._thread.card = 0
         self._thread.local_prefixes = ()
+        self._thread.near_pages = (0, 0)
         if self._thread.only_pages is not None:
             keys = list(takewhile(self._thread.only_pages.__contains__, keys))
         hashes = self._hashes(keys)
@@ -304,6 +309,7 @@ class AkvStorage(hicache.HiCacheStorage):
             (MEMORY_CARD, restorable(lambda reply: reply.memory_keys)),
             (kv.own_card, restorable(lambda reply: reply.own_keys)),
         )
+        self._thread.near_pages = (local_hits[0][1], local_hits[1][1])
         replies: list[Reply[Any]] = [kv, *(reply for _, reply in others)]
         self._thread.card = next((reply.other_card for reply in replies if reply.other_card), 0)
         covered = 0
@@ -404,6 +410,14 @@ class AkvStorage(hicache.HiCacheStorage):
     def last_hit(self, tokens: int) -> Prefetch:
         """Return a `Prefetch` of `tokens` tokens on the cards of the calling thread's last lookup."""
         return Prefetch(tokens, self._thread.card, local_prefixes=self._thread.local_prefixes)
+
+    def note_hit(self, handle: Hashable, start: int) -> None:
+        """Tell `prompts` the sources of the calling thread's last lookup, which began at token `start`."""
+        if self.prompts:
+            memory_end, own_end = (
+                start + pages * self._pools[_KV].page_size for pages in self._thread.near_pages
+            )
+            self.prompts.note_hit(handle, memory_end, own_end)
 
     def plan_load(
         self,

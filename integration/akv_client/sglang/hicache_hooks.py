@@ -124,6 +124,9 @@ def _enqueue(add: Callable[..., None], scheduler: Any, request: Any, **options: 
 
 def _report_requests(scheduler: Any) -> None:
     if backend := _backend(scheduler.tree_cache):
+        if backend.prompts:
+            report = backend.verification
+            backend.prompts.announce(scheduler, report.fingerprint, report.page_bytes[PoolName.KV])
         if not backend.is_decode_server:
             backend.turns.begin_step(scheduler)
         cached = [
@@ -141,12 +144,18 @@ def _report_requests(scheduler: Any) -> None:
 
 
 def _report_step(process: Callable[..., None], scheduler: Any, batch: Any, result: Any) -> None:
+    backend = _backend(scheduler.tree_cache)
+    prompts = backend.prompts if backend and batch.forward_mode.is_extend_without_speculative() else None
+    if prompts:
+        prompts.count(batch)
     busy_before = scheduler.total_prefill_busy_us
     process(scheduler, batch, result)
     seconds = (scheduler.total_prefill_busy_us - busy_before) / 1e6
-    if seconds and (backend := _backend(scheduler.tree_cache)):
+    if seconds and backend:
         lengths = zip(batch.prefix_lens, batch.extend_lens, strict=True)
         backend.prefetcher.record_step([range(start, start + count) for start, count in lengths], seconds)
+    if prompts:
+        prompts.flush()
 
 
 # Hooks that track hits, and SGLang's reasons for abandoning them. All except `_look_up` run on the
@@ -211,6 +220,8 @@ def _look_up(query: Callable[..., tuple[list[str], int]], controller: Any, opera
         hashes, tokens = query(controller, operation)
     operation.akv_prefetch = backend.last_hit(tokens)
     backend.prefetcher.add(operation.handle, operation.akv_prefetch)
+    if tokens and not operation.is_terminated():
+        backend.note_hit(operation.handle, operation.storage_start)
     backend.verification.note_prefetch(
         getattr(operation.token_ids, "cache_salt", None), operation.akv_prefetch
     )
@@ -272,6 +283,8 @@ def _settle(finish: Callable[..., None], tree: Any, handle: Any, fulfilled_token
 def _finish_request(finish: Callable[..., None], tree: Any, handle: Any, outcome: Any) -> None:
     if backend := _backend(tree):
         backend.prefetcher.settle(handle, 0, None if outcome == CacheRequestOutcome.SUCCESS else ABORTED)
+        if backend.prompts:
+            backend.prompts.forget(handle)
     finish(tree, handle, outcome)
 
 

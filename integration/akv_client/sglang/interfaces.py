@@ -9,6 +9,7 @@ from akv_client.sglang import patches
 
 _CONTROLLER = patches.RUN_LOADS.owner
 _OPERATION = "sglang.srt.mem_cache.hybrid_cache.hybrid_cache_controller:PrefetchOperation"
+_REQUEST = "sglang.srt.managers.req:Req"
 _SCHEDULER = patches.PROCESS_REQUESTS.owner
 _STORAGE = "sglang.srt.mem_cache.hicache_storage"
 _TREE = patches.PREFETCH.owner
@@ -30,6 +31,7 @@ INTERFACES = [
     *members(_TREE, "_storage_prefetch_wait", "staged_storage_prefix_end", "storage_prefetch_retries"),
     *members(_CONTROLLER, "pp_prefetch_command_group", "prefetch_capacity_limit", "prefetch_rate_limited"),
     *members(_OPERATION, "completed_tokens", "deadline_expired"),
+    *members(_REQUEST, "cached_tokens_device", "cached_tokens_host", "cached_tokens_storage"),
     f"{_SCHEDULER}._prefetch_kvcache",
     f"{_STORAGE}:HiCacheStorage.requires_rank_local_backup",
 ]

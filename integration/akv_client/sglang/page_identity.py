@@ -7,6 +7,7 @@ import json
 import os
 from typing import Any
 
+import sglang
 from sglang.srt import runtime_context
 from sglang.srt.distributed.utils import get_pp_layer_partition
 from sglang.srt.environ import envs
@@ -77,6 +78,22 @@ def describe_model(model_id: str | None) -> dict[str, object]:
         "environment": {name: sources.settings(os.environ[name]) for name in variables},
         "processor": _describe_processor(sources),
         "draft": _describe_draft(sources),
+    }
+
+
+def name_settings(config: HiCacheStorageConfig, page_size: int) -> dict[str, object]:
+    """Return the settings that users change most often, for `akv_client.usage.changes`."""
+    model = runtime_context.process_model_config()
+    return {
+        "engine": "SGLang",
+        "SGLang release": sglang.__version__,
+        "model": _at_startup("model_path"),
+        "tensor parallel size": config.tp_size,
+        "pipeline parallel size": config.pp_size,
+        "dtype": model.dtype,
+        "KV cache dtype": runtime_context.get_model().kv_cache_dtype,
+        "quantization": model.quantization,
+        "page size": page_size,
     }
 
 

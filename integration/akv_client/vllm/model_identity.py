@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 
+import vllm
 from vllm import envs
 from vllm.config import KernelConfig, ModelConfig, VllmConfig
 
@@ -95,6 +96,23 @@ def describe_model(config: VllmConfig, model_id: str | None) -> dict[str, object
         "processor": _describe_processor(model, sources),
         "draft": _describe_draft(config, sources),
         "hashes": lookahead_tokens(config),
+    }
+
+
+def name_settings(config: VllmConfig, chunk_tokens: int) -> dict[str, object]:
+    """Return the settings that users change most often, for `akv_client.usage.changes`."""
+    model = config.model_config
+    return {
+        "engine": "vLLM",
+        "vLLM release": vllm.__version__,
+        "model": model.model,
+        "tensor parallel size": config.parallel_config.tensor_parallel_size,
+        "pipeline parallel size": config.parallel_config.pipeline_parallel_size,
+        "dtype": model.dtype,
+        "KV cache dtype": config.cache_config.cache_dtype,
+        "quantization": model.quantization,
+        "block size": config.cache_config.block_size,
+        "chunk length": chunk_tokens,
     }
 
 

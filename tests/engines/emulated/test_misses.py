@@ -44,6 +44,7 @@ def test_restored_tokens_equal_those_that_vllm_reports(testbed: EmulatedTestbed)
     # With one block in each buffer, vLLM can use the part of a load that precedes a failure.
     engine = testbed.engine(DENSE, ranks=2, options={"staging_bytes": 1})
     prompt = testbed.tokens(60 * BLOCK + 1)
+    before = testbed.prompt_tokens()
     with testbed.expect_restored() as tokens:
         engine.complete(prompt)
         testbed.evict(engine)
@@ -57,6 +58,15 @@ def test_restored_tokens_equal_those_that_vllm_reports(testbed: EmulatedTestbed)
         testbed.evict(engine)
         with testbed.card_fault("retrieve corrupt"):
             assert engine.complete(prompt).external_tokens == 0
+    all_tokens = 5 * len(prompt) + 10 * BLOCK + 1
+    expected = {
+        "engine": 70 * BLOCK,
+        "drives": sum(tokens),
+        "computed": all_tokens - 70 * BLOCK - sum(tokens),
+    }
+    testbed.cluster.wait_until(
+        lambda: testbed.prompt_tokens() - before == expected, f"the sources {expected}"
+    )
 
 
 def test_an_engine_announces_the_fingerprint_that_it_logs(testbed: EmulatedTestbed) -> None:

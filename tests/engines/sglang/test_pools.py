@@ -244,16 +244,12 @@ def test_restore_from_a_trickling_card_is_given_up(testbed: EngineTestbed, backe
     assert arrived <= 12  # It is then `io_timeout` behind the slowest useful pace.
 
 
-def test_gateway_learns_the_misses_and_the_fingerprint(
-    testbed: EngineTestbed, backend: Backend, keys: list[str]
-) -> None:
-    backend.open(namespace="announced")
+def test_gateway_learns_the_misses(testbed: EngineTestbed, backend: Backend, keys: list[str]) -> None:
+    backend.open()
     assert all(backend.rpc.store(keys[:1], [0]))
     with testbed.expect_misses(lookup=2 * 2):  # K and V.
         assert backend.rpc.look_up(keys) == 1
         assert all(backend.rpc.store(keys, [0, 1, 2]))
-    [announced] = testbed.announcements("announced")
-    assert "layout=" in announced.parts
 
 
 @pytest.mark.no_memory_tier

@@ -161,3 +161,27 @@ def test_unknown_is_not_healthy() -> None:
     assert health == "degraded"
     assert "unknown" in screen
     assert screen.count("no quorum") == 1
+
+
+@pytest.mark.parametrize(
+    ("kv_bytes", "memory_bytes", "restored_tokens", "has_note"),
+    [
+        (TIB // 2, 0, 0, False),
+        (2 * TIB, 0, 1000, True),
+        (2 * TIB, 3 * TIB, 0, True),
+        (2 * TIB, 3 * TIB, 1000, False),
+    ],
+    ids=["large drives", "small drives", "large memory tier", "useful memory tier"],
+)
+def test_small_cache_is_noted_unless_the_memory_tier_makes_it_useful(
+    kv_bytes: int, memory_bytes: int, restored_tokens: int, has_note: bool
+) -> None:
+    *others, traffic = full_cache()
+    assert isinstance(traffic, cache_pb2.GetTrafficResponse)
+    traffic.engine_groups[0].state.kv_bytes = kv_bytes
+    traffic.gateways.add().memory_tier.size_bytes = memory_bytes
+    traffic.cluster.total.restored_tokens = restored_tokens
+    health, screen = status(*others, traffic)
+    assert health == "healthy"
+    assert ("NOTE small-cache: the cache's drives (1 TiB)" in screen) == has_note
+    assert ("Nothing needs attention" in screen) != has_note

@@ -28,7 +28,15 @@ RATES = cache_pb2.TrafficRates(
     hit_ratio=1, lookup_p50_seconds=1, lookup_p99_seconds=1, mean_read_seconds=1, mean_read_bytes=1
 )
 TOTAL = cache_pb2.TrafficTotals(
-    hit_ratio=1, lookup_p50_seconds=1, lookup_p99_seconds=1, mean_read_seconds=1, mean_read_bytes=1
+    hit_ratio=1,
+    lookup_p50_seconds=1,
+    lookup_p99_seconds=1,
+    mean_read_seconds=1,
+    mean_read_bytes=1,
+    saved_prefill_seconds=1,
+)
+ENGINES = cache_pb2.EngineGroup(
+    models=["m"], hosts=["h"], differing_parts=["p"], state=cache_pb2.EngineState(changes=[{}])
 )
 SERIES = cache_pb2.TrafficSeries(current=RATES, history=[RATES], total=TOTAL)
 DOCUMENTS: dict[str, dict[str, Any]] = {
@@ -63,7 +71,7 @@ DOCUMENTS: dict[str, dict[str, Any]] = {
             ],
             over_quota=["c"],
             from_peers=cache_pb2.PeerReads(share=1, sources=[cache_pb2.PeerSource()]),
-            engine_groups=[cache_pb2.EngineGroup(models=["m"], hosts=["h"], differing_parts=["p"])],
+            engine_groups=[ENGINES],
         ),
         pb.GetCardUsageResponse(
             cards=[
@@ -137,12 +145,18 @@ TYPES = {
     "from_peers": "object",
     "share": "float",
     "sources": "list of object",
+    "prompt_tokens": "object",
+    "saved_prefill_seconds": "float",
+    **dict.fromkeys(("kv_bytes", "min_tokens", "short_prompts", "unrepeated_prompts"), "int"),
+    "changes": "list of object",
+    **dict.fromkeys(("before", "after"), "str"),
 }
 # Keys whose type depends on their position.
 TYPES_BY_PATH = {
     "get_cluster.hosts.addresses": "object",
     "get_cluster.hosts.cards.addresses": "list of str",
     "stats.engine_groups.hosts": "list of str",
+    "stats.engine_groups.state": "object",
     "get_members.members": "list of object",
     "cards.cards.places.addresses": "list of str",
 }

@@ -17,6 +17,7 @@ from controlplane.base.backoff import Backoff
 from controlplane.gateway.dataplane import DataplaneClient, plan_to_message
 from controlplane.gateway.pusher import PlanPusher
 from dataplane._native import Dataplane, NamespaceTable
+from dataplane.engine_history import EngineHistory
 from dataplane.generations import GenerationStore
 from dataplane.servicer import DataplaneServicer
 from tests.support.gateway_plans import make_plan, running
@@ -72,6 +73,7 @@ class Service:
         self.servicer = DataplaneServicer(
             cast(Dataplane, self.dataplane),
             generations,
+            EngineHistory(self.dataplane.namespaces, socket.parent),
             "kv-nvme",
             "",
             lambda: False,

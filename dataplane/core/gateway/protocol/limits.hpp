@@ -20,6 +20,7 @@ struct Limits {
   std::uint64_t gateway_seed{0};    // random; makes gateways choose differently among the copies of a prefix
   bool has_memory_tier{false};
   bool shares_cards{true};  // other gateways may replace or delete the values on the cards
+  bool has_peers{false};    // a card that is not one of the gateway's own cards belongs to a peer
 
   // Per session.
   std::uint32_t credits{512};                 // outstanding requests

@@ -349,9 +349,14 @@ void Session::handle_report(const Frame& frame) {
   context_.counters.add(Counter::puts, std::min(report.puts_too_large, most));
   context_.counters.add(Counter::puts_too_large, std::min(report.puts_too_large, most));
   const std::uint32_t amount = std::min(report.amount, limits().max_keys);
-  if (report.selector == wire::kRestoredTokens) namespace_counters_->count_restored_tokens(amount);
   if (report.selector < wire::kMissReasonNames.size())
-    namespace_counters_->count_misses(static_cast<wire::MissReason>(report.selector), amount);
+    return namespace_counters_->count_misses(static_cast<wire::MissReason>(report.selector), amount);
+  if (!NamespaceCounters::is_engine_counter(report.selector)) return;
+  auto counter = static_cast<wire::EngineCounter>(report.selector);
+  // A client can tell only whether a card is one of the gateway's own, and not whose the other cards are.
+  if (counter == wire::EngineCounter::tokens_peers && !limits().has_peers)
+    counter = wire::EngineCounter::tokens_drives;
+  namespace_counters_->count_for_engine(counter, amount);
 }
 
 void Session::handle_announce(const Frame& frame) {
@@ -390,7 +395,9 @@ void Session::confirm_saved_clears() {
 void Session::handle_stats(const Frame& frame) {
   if (!frame.body.empty()) throw wire::BadBody{"STATS takes no body"};
   const std::string text =
-      stats_json(context_.shared, *namespace_counters_, context_.router.smallest_card_bytes());
+      frame.header.status == wire::kHistory
+          ? context_.shared.namespaces.history(namespace_name_)
+          : stats_json(context_.shared, *namespace_counters_, context_.router.smallest_card_bytes());
   std::ranges::copy(as_byte_span(text), reply(frame.header, text.size()).begin());
 }
 

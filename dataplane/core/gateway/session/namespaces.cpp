@@ -154,6 +154,17 @@ void NamespaceTable::set_shared(std::string default_generation, ByNamespace gene
   notify_sessions();
 }
 
+void NamespaceTable::set_histories(ByNamespace histories) {
+  const std::lock_guard lock(mutex_);
+  histories_.swap(histories);
+}
+
+std::string NamespaceTable::history(const std::string& name) const {
+  const std::lock_guard lock(mutex_);
+  const auto found = histories_.find(name);
+  return found != histories_.end() ? found->second : "[]";
+}
+
 const std::string& NamespaceTable::shared_generation(const std::string& name) const {
   const auto found = shared_generations_.find(name);
   return found != shared_generations_.end() ? found->second : default_generation_;

@@ -111,6 +111,10 @@ class NamespaceTable {
   // shared generation.
   void set_shared(std::string default_generation, ByNamespace generations, const ByNamespace& included);
 
+  // Replaces the texts that dataplane/engine_history.py prepares for the clients of each namespace.
+  void set_histories(ByNamespace histories);
+  [[nodiscard]] std::string history(const std::string& name) const;
+
  private:
   [[nodiscard]] const std::string& shared_generation(const std::string& name) const;
   [[nodiscard]] std::string current_generation(const std::string& name) const;
@@ -123,6 +127,7 @@ class NamespaceTable {
   std::string default_generation_;
   ByNamespace shared_generations_;
   ByNamespace nonces_;
+  ByNamespace histories_;
   std::uint64_t clears_{0};
   std::atomic<std::uint64_t> saved_{0};
   std::atomic<std::size_t> adopted_clears_{0};

@@ -4,6 +4,11 @@
 #include <utility>
 
 namespace akv::gateway {
+namespace {
+
+constexpr auto kFirstEngineCounter = static_cast<std::size_t>(wire::EngineCounter::restored_tokens);
+
+}  // namespace
 
 void RequestLatency::observe(Op op, std::chrono::nanoseconds duration) noexcept {
   const auto add = [duration](Histogram& histogram) {
@@ -63,8 +68,13 @@ void NamespaceCounters::count_misses(wire::MissReason reason, std::uint64_t bloc
   misses_[static_cast<std::size_t>(reason)].fetch_add(blocks, std::memory_order_relaxed);
 }
 
-void NamespaceCounters::count_restored_tokens(std::uint64_t tokens) noexcept {
-  restored_tokens_.fetch_add(tokens, std::memory_order_relaxed);
+bool NamespaceCounters::is_engine_counter(std::uint32_t selector) noexcept {
+  return selector >= kFirstEngineCounter && selector - kFirstEngineCounter < wire::kEngineCounterNames.size();
+}
+
+void NamespaceCounters::count_for_engine(wire::EngineCounter counter, std::uint64_t amount) noexcept {
+  const std::size_t index = static_cast<std::size_t>(counter) - kFirstEngineCounter;
+  engine_counters_[index].fetch_add(amount, std::memory_order_relaxed);
 }
 
 void NamespaceCounters::count_copy(std::uint64_t bytes) noexcept {
@@ -82,9 +92,10 @@ NamespaceSnapshot NamespaceCounters::snapshot() const {
                        {"exists_keys", exists_.entries.load()},
                        {"exists_present", exists_.succeeded.load()},
                        {"prompt_hits", prompt_hits_.load()},
-                       {"restored_tokens", restored_tokens_.load()},
                        {"reads", reads_.load()},
                        {"read_us", read_us_.load()}};
+  for (std::size_t i = 0; i < engine_counters_.size(); ++i)
+    values[wire::kEngineCounterNames[i]] = engine_counters_[i].load();
   std::uint64_t prompt_blocks = values["prompt_hits"];
   for (std::size_t i = 0; i < misses_.size(); ++i) {
     const std::uint64_t blocks = misses_[i].load();

@@ -53,7 +53,8 @@ class NamespaceCounters {
   // Counts missed blocks that count() does not see: the blocks of refused lookups, and misses that a client
   // reports.
   void count_misses(wire::MissReason reason, std::uint64_t blocks) noexcept;
-  void count_restored_tokens(std::uint64_t tokens) noexcept;
+  [[nodiscard]] static bool is_engine_counter(std::uint32_t selector) noexcept;
+  void count_for_engine(wire::EngineCounter counter, std::uint64_t amount) noexcept;
   void count_copy(std::uint64_t bytes) noexcept;
   [[nodiscard]] NamespaceSnapshot snapshot() const;
 
@@ -69,11 +70,11 @@ class NamespaceCounters {
   Totals put_;
   Totals exists_;
   std::atomic<std::uint64_t> prompt_hits_{0};
-  std::atomic<std::uint64_t> restored_tokens_{0};
   std::atomic<std::uint64_t> bytes_copied_{0};
   std::atomic<std::uint64_t> reads_{0};    // GET requests with at least one hit
   std::atomic<std::uint64_t> read_us_{0};  // the sum of their durations
   std::array<std::atomic<std::uint64_t>, wire::kMissReasonNames.size()> misses_{};
+  std::array<std::atomic<std::uint64_t>, wire::kEngineCounterNames.size()> engine_counters_{};
   LatencyBuckets<std::atomic<std::uint64_t>> lookup_latency_{};
 };
 

@@ -85,14 +85,17 @@ class Prefetcher:
     Args:
         store: Provides the cards' rates, and cancels loads.
         count_miss: Called for each miss, with a lock held.
+
+    Attributes:
+        cost: The estimator of the engine's prefill time. Only the caller of `record_step` may read it.
     """
 
     def __init__(self, store: BlockStore, count_miss: Callable[[Miss], None]) -> None:
         self._store = store
         self._count_miss = count_miss
         self._lock = threading.RLock()
-        self._cost = PrefillCost()
-        self._planner = LoadPlanner(self._cost)
+        self.cost = PrefillCost()
+        self._planner = LoadPlanner(self.cost)
         self._unsettled: dict[Hashable, Prefetch] = {}
         self._loading: dict[PlannedLoad, _Loading] = {}
         self._being_served: set[PlannedLoad] = set()
@@ -104,7 +107,7 @@ class Prefetcher:
     def record_step(self, spans: Sequence[range], seconds: float) -> None:
         """Record the duration of a prefill step. See `PrefillCost.record`."""
         with self._lock:
-            self._cost.record(spans, seconds)
+            self.cost.record(spans, seconds)
 
     def set_requests(self, waiting: Sequence[WaitingRequest], running: int) -> None:
         """Record the requests that need prefill, and the number of requests that are decoding."""
@@ -206,7 +209,7 @@ class Prefetcher:
     def _decline_slow_loads(self) -> None:
         @cache
         def workload() -> _Workload:  # Most reviews make no decision, and need no workload.
-            return _Workload(self._cost, self._waiting_requests, self._running_requests, self._unsettled)
+            return _Workload(self.cost, self._waiting_requests, self._running_requests, self._unsettled)
 
         def engine_load(load: PlannedLoad) -> EngineLoad:
             return workload().besides(load)

@@ -15,6 +15,7 @@ from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.kv_cache_interface import KVCacheConfig
 
 from akv_client.transfer.block_store import BlockStore
+from akv_client.usage.meter import Meter
 from akv_client.vllm import compat
 from akv_client.vllm.chunks.geometry import Geometry
 from akv_client.vllm.chunks.sharing import Readers
@@ -27,6 +28,7 @@ from akv_client.vllm.restore.occupancy import Occupancy
 from akv_client.vllm.restore.offers import Offers
 from akv_client.vllm.restore.planner import RestorePlanner
 from akv_client.vllm.restore.prefill import PrefillTimer
+from akv_client.vllm.restore.prompts import PromptCounter
 from akv_client.vllm.restore.record import Deferral, Record, Search, State
 from akv_client.vllm.restore.reservation import Reservation
 
@@ -61,6 +63,7 @@ class Restores:
 
     Attributes:
         records: The record of each unfinished request, by its id.
+        meter: Reports to the gateway what the cache does for the engine.
         reservation: Taken by `close_queue`. The owner releases it as soon as vLLM has scheduled the step.
     """
 
@@ -78,6 +81,8 @@ class Restores:
         self._geometry = geometry
         self._planner = RestorePlanner()
         self._timer = PrefillTimer(self._planner.cost)
+        self.meter = Meter(store.client, self._planner.cost, logger)
+        self._prompts = PromptCounter(store.client, self.meter)
         self._occupancy = _create_occupancy(config, kv_config, geometry, pool)
         step_tokens = config.scheduler_config.max_num_batched_tokens
         self._lookups = Lookups(store, self._planner, self._occupancy.device, step_tokens)
@@ -152,6 +157,7 @@ class Restores:
             if record.prefill:
                 prefills.append((record.request, self._record_prefill(record, tokens)))
         self._timer.on_scheduled(prefills)
+        self._prompts.end_step()
         self.loads.review()
         if loading := self.loads.count_awaited():
             self._deferrals[Deferral.LOAD] = loading
@@ -166,18 +172,18 @@ class Restores:
             if record.is_abandoned:
                 record.is_abandoned = False
                 compat.correct_cached_tokens(request)
+            self._prompts.start(record, span.start)
             if record.search.is_identified:
                 self._report_outcome(record, span.start)
         self._planner.record_step(record, range(span.stop, request.num_tokens))
         return span
 
     def _report_outcome(self, record: Record, start: int) -> None:
-        """Log the load-or-recompute decision, and count the restored tokens and the recomputed chunks.
+        """Log the load-or-recompute decision, and count the recomputed chunks.
 
         `start` is the first position that the request computes, after the loads of all connectors.
         """
         search = record.search
-        self._store.client.count_restored_tokens(min(search.requested, start - search.on_device))
         # The last token is computed even after a complete hit.
         is_recomputed = start + 1 < search.found.prefix
         if search.verdict and search.verdict.loads:

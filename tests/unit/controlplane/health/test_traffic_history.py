@@ -294,3 +294,36 @@ def test_all_certificates_together_are_bounded() -> None:
     for number in range(1000):
         table.add(f"pod-{number}", report(1, row(f"n{number}")), 10)
     assert len(table.traffic(25).namespaces) == traffic_history.MAX_SERIES + 1
+
+
+def test_engines_hit_ratio_counts_only_the_tokens_that_their_own_caches_missed() -> None:
+    fits = row("fits", prompt_blocks=100, prompt_hits=91, prompt_tokens={"engine": 9000, "computed": 1000})
+    tokens = {"engine": 5000, "memory": 1000, "drives": 1500, "peers": 500, "computed": 1000}
+    overflows = row(
+        "overflows", prompt_blocks=100, prompt_hits=74, prompt_tokens=tokens, restored_tokens=3000
+    )
+    plain = row("plain", prompt_blocks=100, prompt_hits=50)
+    cards = [row("A", prompt_hits=120), row("B", prompt_hits=40)]
+    table = ReportTable(0, is_live=True)
+    table.add("pod", report(1, fits, overflows, plain, cards=cards), 25)
+    traffic = table.traffic(25)
+    expected = {"": 0.6, "fits": 0, "overflows": 0.75, "plain": 0.5, "A": 0.3, "B": 0.1}
+    for period in ("total", "current"):
+        series = (traffic.cluster, *traffic.namespaces, *traffic.cards)
+        assert {each.name: getattr(each, period).hit_ratio for each in series} == pytest.approx(expected)
+    assert traffic.namespaces[1].current.prompt_tokens == tokens
+    assert [each.total.HasField("saved_prefill_seconds") for each in traffic.namespaces] == [
+        True,
+        False,
+        False,
+    ]
+
+
+@pytest.mark.parametrize(("now", "window"), [(3, 3), (60, 60), (124, 54)])
+def test_recent_traffic_of_one_server_ends_now(now: float, window: float) -> None:
+    table = ReportTable(0, is_live=True)
+    table.add("pod", report(1, row(prompt_blocks=50, prompt_hits=50, read_bytes=540), seconds=0.5), now)
+    traffic = table.traffic(now)
+    assert (traffic.age_seconds, traffic.window_seconds) == (0, window)
+    assert traffic.cluster.current.hit_ratio == 1
+    assert traffic.cluster.current.read_bytes_per_second == pytest.approx(540 / window)

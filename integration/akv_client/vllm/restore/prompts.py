@@ -1,0 +1,51 @@
+"""Counts each prompt when vLLM does, and from vLLM's own figures, so that the two counts are equal."""
+
+from __future__ import annotations
+
+from vllm.v1.request import Request
+
+from akv_client.client import Client
+from akv_client.usage.meter import Meter, Prompt
+from akv_client.vllm.restore.record import Record
+
+
+class PromptCounter:
+    """Follows requests from their first step to their first output. Use only on the scheduler's thread."""
+
+    def __init__(self, client: Client, meter: Meter) -> None:
+        self._client = client
+        self._meter = meter
+        self._uncounted: dict[Request, Prompt] = {}
+
+    def start(self, record: Record, start: int) -> None:
+        """Record that a request begins to compute at position `start`, after the loads of all connectors."""
+        request = record.request
+        search = record.search
+        stats = request.prefill_stats
+        is_first_prefill = stats is not None and not request.num_preemptions
+        loaded = stats.num_external_cached_tokens if is_first_prefill else start - search.on_device
+        restored = range(search.on_device, search.on_device + min(search.requested, loaded))
+        self._client.count_restored_tokens(len(restored))
+        self._meter.count_saving(restored)
+        if is_first_prefill:
+            self._uncounted[request] = Prompt(
+                tokens=stats.num_prompt_tokens,
+                cached=stats.num_cached_tokens,
+                restored=restored,
+                memory_end=search.found.memory_hit(restored.start),
+                own_end=search.found.own_hit,
+                prefix=next(iter(search.hashes()), None),
+            )
+
+    def end_step(self) -> None:
+        """Count the requests that have had their first output. vLLM omits those that were aborted earlier."""
+        has_counted = False
+        for request, prompt in list(self._uncounted.items()):
+            has_output = request.prefill_stats is None  # vLLM takes the statistics for the first output.
+            if has_output:
+                self._meter.count_prompt(prompt)
+                has_counted = True
+            if has_output or request.is_finished():
+                del self._uncounted[request]
+        if has_counted:
+            self._meter.flush()

@@ -1,0 +1,81 @@
+"""What `akv status` and `akv run` say about the work of real vLLM servers."""
+
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from bench.vllm.server import VllmServer
+from tests.support import engine_usage
+from tests.support.akv_command import processes_using
+from tests.support.engine_usage import akv_output, cache_notes, new_prompt, read_status, wait_for_note
+from tests.support.procs import wait_until
+from tests.support.vllm_testbed import SERVER_ENVIRONMENT
+
+FLAGS = {"max_model_len": 1024, "kv_cache_memory_bytes": 4 << 20}
+
+
+@contextmanager
+def akv_run(
+    name: str, model: Path, directory: Path, capacity: str = "256M", **flags: Any
+) -> Iterator[VllmServer]:
+    """Run vLLM with a server of its own, and wait until that server has stopped again."""
+    cache = ("--dir", directory, "--drive", directory, f"--capacity={capacity}", "--memory-tier=64M")
+    settings = FLAGS | {"tokenizer": model.parent / "tokenizer"} | flags
+    with VllmServer(name, model, directory, SERVER_ENVIRONMENT, akv_run=cache, **settings) as server:
+        yield server.wait_ready()
+    wait_until(lambda: not processes_using(directory), "the server to stop")
+
+
+def counts(server: VllmServer) -> tuple[int, int]:
+    restored = server.metric("prompt_tokens_by_source_total", source="external_kv_transfer")
+    return int(server.metric("prompt_tokens_total")), int(restored)
+
+
+def test_status_explains_the_traffic_and_agrees_with_vllm(models: Path, short_path: Path) -> None:
+    with akv_run("usage", models / "llama", short_path) as server:
+        engine_usage.check_useless_traffic(server, short_path, min_tokens=256)
+        engine_usage.check_credit(server, short_path, lambda: counts(server))
+        restored = counts(server)[1]
+    last_line = (
+        f"akv: restored {restored:,} tokens, saved about .* s of prefill .an estimate., and stored .* MiB"
+    )
+    assert re.search(last_line, server.read_log())
+
+
+def test_restart_names_what_changed_and_prices_restores_with_the_earlier_rate(
+    models: Path, short_path: Path
+) -> None:
+    prompt = new_prompt()
+    with akv_run("first", models / "llama", short_path) as server:
+        server.complete(prompt)
+        wait_until(lambda: list(short_path.rglob("engines.json")), "the history")
+        server.wait_idle()
+
+    with akv_run("other-dtype", models / "llama", short_path, dtype="bfloat16") as server:
+        assert "dtype float32 → bfloat16" in wait_for_note(short_path, "engine-changed")
+        assert re.search(
+            "akv: this engine starts with a cold cache.*: dtype float32 → bfloat16$", server.read_log(), re.M
+        )
+
+    with akv_run("again", models / "llama", short_path) as server:
+        assert not cache_notes(short_path)
+        assert server.complete(prompt).cached_tokens == 512
+        wait_until(
+            lambda: read_status(short_path)["traffic"]["total"]["saved_prefill_seconds"], "the estimate"
+        )
+        assert read_status(short_path)["traffic"]["total"]["prompt_tokens"]["drives"] == 512
+        assert "cold cache" not in server.read_log()
+
+
+def test_cache_smaller_than_the_engines_own_is_noted(models: Path, short_path: Path) -> None:
+    with akv_run("small", models / "llama", short_path, "64M", kv_cache_memory_bytes=128 << 20):
+        screen = wait_for_note(short_path, "small-cache")
+    assert "own KV cache (128 MiB), so they help only after a restart" in screen
+    assert "--capacity" in screen
+
+
+def test_counts_of_two_ranks_agree_with_vllm(models: Path, short_path: Path) -> None:
+    with akv_run("ranks", models / "llama", short_path, tensor_parallel_size=2) as server:
+        engine_usage.check_credit(server, short_path, lambda: counts(server))
