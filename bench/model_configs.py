@@ -81,6 +81,28 @@ CONFIGS: dict[str, dict[str, Any]] = {
     "DeepSeek-V4-Flash": _attention("deepseek_v4", 43, 64, 1, 4096)
     | _INDEXER
     | {"head_dim": 512, "sliding_window": 128, "compress_ratios": [0, 0, *[4, 128] * 20, 4, 0]},
+    "DeepSeek-V4.1-Flash": {
+        "model_type": "deepseek_v41",
+        "text_config": _attention("deepseek_v41_text", 40, 64, 1, 5120)
+        | {"head_dim": 512, "sliding_window": 128, "compress_ratios": [0, 0, *[2] * 18, *[1] * 20, 0, 0, 0]}
+        | {"index_topk": 512, "index_head_dim": 128, "kv_source_layer_ids": [2, 8, 14, 20]}
+        | {"index_source_layer_ids": [2, 8, 14, 20, 24, 28, 32, 36]},
+    },
+    "GLM-5.3-Flash": {
+        "model_type": "glm5_next",
+        "text_config": _attention("glm5_next_text", 45, 64, 64, 4096)
+        | _INDEXER
+        | {
+            "kv_lora_rank": 512,
+            "qk_rope_head_dim": 0,
+            "index_kpool": 4,
+            "layer_types": [
+                *[*["linear_attention"] * 3, "deepseek_sparse_attention"] * 11,
+                "linear_attention",
+            ],
+            "linear_attn_config": {"num_heads": 64, "head_dim": 128, "short_conv_kernel_size": 4},
+        },
+    },
     "gemma-4-26B": _attention("gemma4_text", 30, 16, 8, 2816)
     | {"sliding_window": 1024, "attention_k_eq_v": True, "num_global_key_value_heads": 2},
     "gemma-4-E4B": _attention("gemma4_text", 42, 8, 2, 2560)

@@ -1,7 +1,7 @@
-"""Computes the chunk sizes of DeepSeek V4, which has several caches of different sizes.
+"""Computes the chunk sizes of DeepSeek V4 and V4.1, which have several caches of different sizes.
 
-One KV cache group has the compressed entries and index keys of all layers. To resume, a prompt also needs
-each layer's sliding window, and the compressor inputs that have not yet formed a complete entry.
+One KV cache group has the compressed entries and index keys of all layers. To resume, a prompt of V4
+also needs each layer's sliding window, and the compressor inputs that have not yet formed a complete entry.
 """
 
 from __future__ import annotations
@@ -28,9 +28,13 @@ _HEAVY_PAGES = 16
 
 def compressed_bytes(model: Model, block_tokens: int) -> tuple[int, int]:
     """Return the bytes of one block's entries and index keys, and the bytes of a checkpoint."""
-    history = model.indexers * _page(block_tokens // SPARSE_RATIO * model.index_key_bytes)
+    history = 0
+    for indexer, layers in model.indexers.items():
+        history += layers * _page(block_tokens // indexer.ratio * indexer.key_bytes)
     for ratio, layers in model.compressed.items():
         history += layers * _page(block_tokens // ratio * _ENTRY_BYTES)
+    if model.replays_window:
+        return history, 0
 
     compressor = _page(HEAD_DIM * _COMPRESSOR_BYTES_PER_DIMENSION)
     index_compressor = _page(_INDEX_DIM * _COMPRESSOR_BYTES_PER_DIMENSION)

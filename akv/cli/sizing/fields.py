@@ -9,7 +9,8 @@ from typing import Any, TypeVar
 from akv.cli.sizing.model import UnsupportedModelError
 
 _MAX_DIMENSION = 1 << 24
-_MAX_LAYERS = 4096
+MAX_LAYERS = 4096
+_LANGUAGE_SECTIONS = ("text_config", "llm_config", "language_config", "decoder")
 
 _Meaning = TypeVar("_Meaning")
 
@@ -22,7 +23,9 @@ def section(config: Mapping[str, Any], name: str) -> dict[str, Any]:
 
 def language_model(config: dict[str, Any]) -> dict[str, Any]:
     """Return the fields of the language model, which a multimodal model nests."""
-    return section(config, "text_config") or section(config, "llm_config") or config
+    config = section(config, "thinker_config") or config
+    sections = (section(config, name) for name in _LANGUAGE_SECTIONS)
+    return next(filter(None, sections), config)
 
 
 @dataclass(frozen=True)
@@ -53,7 +56,7 @@ class Fields:
 
     @property
     def depth(self) -> int:
-        return self.number("num_hidden_layers", limit=_MAX_LAYERS)
+        return self.number("num_hidden_layers", limit=MAX_LAYERS)
 
     def per_layer(self, name: str, meanings: Mapping[str, _Meaning]) -> list[_Meaning]:
         """Map each entry of the per-layer list `name` through `meanings`.
@@ -73,6 +76,10 @@ class Fields:
 
     def updated(self, values: dict[str, Any]) -> Fields:
         return Fields(self.model_type, self.values | values)
+
+    def aliased(self, **names: str) -> Fields:
+        """Give each keyword's field the value of the field that the keyword names, if that field is set."""
+        return self.updated({new: self.values[old] for new, old in names.items() if self.get(old)})
 
     def error(self, cause: str) -> UnsupportedModelError:
         return UnsupportedModelError(self.model_type, cause)

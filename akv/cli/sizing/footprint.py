@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
-from akv.cli.sizing.catalog import is_causal, parse_model
+from akv.cli.sizing.catalog import architecture, is_causal, parse_model
 from akv.cli.sizing.config_file import ModelFiles
 from akv.cli.sizing.layout import DTYPE_BYTES, Engine, Layout, dense_layout, plan_layout
 from akv.cli.sizing.model import Model
@@ -46,6 +46,9 @@ def derive_footprint(files: ModelFiles, engine: Engine) -> Footprint:
             source = " (chosen by the checkpoint)"
         else:
             warnings += _fp8_warnings(model, files)
+    if model.ignores_fp8 and DTYPE_BYTES[engine.kv_cache_dtype] == 1:
+        engine = replace(engine, kv_cache_dtype="bfloat16")
+        source = " (vLLM has no FP8 cache for this model)"
     layout = plan_layout(model, engine)
     warnings += _parallel_warnings(model, engine, layout)
 
@@ -68,8 +71,7 @@ def given_footprint(bytes_per_token: int, engine: Engine, files: ModelFiles | No
 
 def _connector_warnings(files: ModelFiles) -> Iterator[str]:
     """Yield a warning if the vLLM connector (`akv_client.vllm.support`) would refuse this model."""
-    architectures = files.config.get("architectures")
-    name = str(architectures[0]) if isinstance(architectures, list) and architectures else ""
+    name = architecture(files.config)
     if not is_causal(files.config):
         yield "akv refuses this model, because its attention is not causal."
     elif name.endswith(_POOLING_SUFFIXES) and not name.endswith(("LMHeadModel", "ChatModel")):

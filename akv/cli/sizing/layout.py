@@ -1,20 +1,21 @@
 """The values that `AkvConnector` stores for a model, by the rules of vLLM 0.36.
 
-vLLM splits the layers into KV cache groups of one kind, and pads each layer's page to a common size. The
-connector stores consecutive blocks of one group as a chunk.
+vLLM splits the layers into KV cache groups of one kind. Unless the model has indexers, it also brings each
+layer's page to a common size. The connector stores consecutive blocks of one group as a chunk.
 """
 
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
 
 from akv_client.connector_options import DEFAULT_CHECKPOINT_INTERVAL
 from akv_client.vllm.chunks.checkpoints import PREFILL_STRIDE
 from akv_client.vllm.chunks.geometry import Group, Kind, choose_chunk_tokens
 
 from akv.cli.sizing.compressed import compressed_bytes
-from akv.cli.sizing.model import Heads, Layer, Model, State
+from akv.cli.sizing.model import Convolution, Heads, Layer, Model, State
 
 DTYPE_BYTES = {"bfloat16": 2, "float16": 2, "fp8": 1, "fp8_e4m3": 1, "fp8_e5m2": 1, "float32": 4}
 
@@ -114,6 +115,24 @@ class Layout:
         return self.trailing_chunks * self.checkpoint_blocks * self.chunk_bytes
 
 
+@dataclass(frozen=True)
+class _Cache:
+    """Layers with equal pages.
+
+    Attributes:
+        page_bytes: One block of one layer on one rank.
+        copies: The number of ranks that store their page. Of pages that vLLM declares equal, one is stored.
+    """
+
+    group: Group
+    layers: int
+    page_bytes: int
+    copies: int
+
+    def stored_bytes(self, tokens: int) -> int:
+        return self.layers * self.copies * self.page_bytes * _divide_up(tokens, self.group.block_tokens)
+
+
 def plan_layout(model: Model, engine: Engine) -> Layout:
     """Return the chunks that an engine stores.
 
@@ -122,27 +141,24 @@ def plan_layout(model: Model, engine: Engine) -> Layout:
     """
     block_tokens = math.lcm(engine.block_size, model.block_multiple)
     if model.compressed:
-        if DTYPE_BYTES[engine.kv_cache_dtype] != 1:
-            raise ValueError(f"vLLM keeps the KV cache of {model.model_type} in FP8; omit --kv-cache-dtype")
-        history_bytes, checkpoint_bytes = compressed_bytes(model, block_tokens)
-        tokens = _dense_chunk_tokens(engine, block_tokens, history_bytes)
-        history_bytes *= tokens // block_tokens
-        unit = math.gcd(history_bytes, checkpoint_bytes)
-        interval_blocks = _divide_up(engine.checkpoint_interval, tokens)
-        return Layout(tokens, unit, history_bytes // unit, checkpoint_bytes // unit, 1, interval_blocks)
+        return _compressed_layout(model, engine, block_tokens)
+    if model.states and model.heads:
+        block_tokens = _block_for_states(model, engine, block_tokens)
 
-    token_bytes = {kind: _token_bytes(model, heads, engine) for kind, heads in model.heads.items()}
-    if model.layers.keys() == {Layer.FULL}:
-        attention_bytes = model.layers[Layer.FULL] * token_bytes[Layer.FULL]
-        index_bytes = model.indexers * model.index_key_bytes
-        ranks = _storing_ranks(model, engine, Layer.FULL)
-        return dense_layout(engine, block_tokens, ranks * (attention_bytes + index_bytes), ranks)
-    if model.state:
-        # vLLM increases the block size until a layer's state fits into one attention page.
-        page_bytes = engine.tensor_parallel_size * block_tokens * token_bytes[Layer.FULL]
-        block_tokens *= _divide_up(_state_bytes(model.state, engine), page_bytes)
-        token_bytes[Layer.STATE] = token_bytes[Layer.FULL]
-    return _hybrid_layout(model, engine, block_tokens, token_bytes)
+    caches = list(_attention_caches(model, engine, block_tokens))
+    if model.convolution:
+        caches += _convolution_caches(model, model.convolution, engine)
+    if not model.indexers:
+        caches = _equalize_pages(caches)
+    widest_page = 0 if model.packing_ranks else max((cache.page_bytes for cache in caches), default=0)
+    for state, layers in model.states.items():
+        page_bytes = max(widest_page, _state_bytes(state, engine))
+        copies = 1 if state.is_replicated else engine.tensor_parallel_size
+        caches.append(_Cache(Group(block_tokens, Kind.STATE), layers, page_bytes, copies))
+
+    index_caches = list(_index_caches(model, engine, block_tokens))
+    tokens = _chunk_tokens(engine, caches, index_caches)
+    return _chunk_layout(model, engine, tokens, caches + index_caches)
 
 
 def dense_layout(engine: Engine, block_tokens: int, bytes_per_token: int, ranks: int) -> Layout:
@@ -162,17 +178,127 @@ def _dense_chunk_tokens(engine: Engine, block_tokens: int, rank_block_bytes: int
     return choose_chunk_tokens({0: Group(block_tokens)}, {0: rank_block_bytes}, engine.chunk_tokens)
 
 
-def _storing_ranks(model: Model, engine: Engine, kind: Layer) -> int:
-    """Return the number of ranks that store the KV of a kind of layer.
+def _compressed_layout(model: Model, engine: Engine, block_tokens: int) -> Layout:
+    if DTYPE_BYTES[engine.kv_cache_dtype] != 1:
+        raise ValueError(f"vLLM keeps the KV cache of {model.model_type} in FP8; omit --kv-cache-dtype")
+    history_bytes, checkpoint_bytes = compressed_bytes(model, block_tokens)
+    tokens = _dense_chunk_tokens(engine, block_tokens, history_bytes)
+    history_bytes *= tokens // block_tokens
+    if not checkpoint_bytes:
+        return Layout(tokens, history_bytes, full_chunks=1)
+    unit = math.gcd(history_bytes, checkpoint_bytes)
+    interval_blocks = _divide_up(engine.checkpoint_interval, tokens)
+    return Layout(tokens, unit, history_bytes // unit, checkpoint_bytes // unit, 1, interval_blocks)
 
-    If all ranks have identical KV, only one rank stores it. vLLM declares identical KV only for MLA.
-    """
-    return 1 if model.is_mla and kind is not Layer.STATE else engine.tensor_parallel_size
+
+def _block_for_states(model: Model, engine: Engine, multiple: int) -> int:
+    """Return the smallest block size whose attention pages have room for the recurrent states."""
+    state_bytes = max(_state_bytes(state, engine) for state in model.states)
+    token_bytes = max(_token_bytes(model, heads, engine) for heads in model.heads.values())
+    if not model.packing_ranks:
+        return multiple * _divide_up(state_bytes, multiple * token_bytes)
+
+    ranks = engine.tensor_parallel_size
+    multiple *= math.lcm(model.packing_ranks, ranks) // ranks
+    attention_layers = model.layers[Layer.FULL]
+    index_bytes = sum(layers * indexer.key_bytes for indexer, layers in model.indexers.items())
+    states = _largest_group(model.states.total(), attention_layers)
+    return multiple * _divide_up(
+        states * state_bytes, multiple * (attention_layers * token_bytes + index_bytes)
+    )
+
+
+def _attention_caches(model: Model, engine: Engine, block_tokens: int) -> Iterator[_Cache]:
+    copies = 1 if model.is_mla else engine.tensor_parallel_size
+    for kind, heads in model.heads.items():
+        # A sliding window includes the next token, whose KV a checkpoint does not have.
+        window = {Layer.WINDOW: model.window - 1, Layer.CHUNKED: model.window}.get(kind, 0)
+        page_bytes = block_tokens * _token_bytes(model, heads, engine)
+        yield _Cache(Group(block_tokens, _KINDS[kind], window), model.layers[kind], page_bytes, copies)
+
+
+def _index_caches(model: Model, engine: Engine, block_tokens: int) -> Iterator[_Cache]:
+    for indexer, layers in model.indexers.items():
+        copies = 1 if indexer.is_replicated else engine.tensor_parallel_size
+        yield _Cache(Group(block_tokens), layers, block_tokens // indexer.ratio * indexer.key_bytes, copies)
+
+
+def _convolution_caches(model: Model, convolution: Convolution, engine: Engine) -> Iterator[_Cache]:
+    """Each head has a key, a value and two shares of the hidden state, padded to a power of two."""
+    ranks = engine.tensor_parallel_size
+    group = Group(convolution.kernel, Kind.SLIDING, convolution.kernel - 1)
+    for kind, layers in convolution.layers.items():
+        heads = model.heads[kind]
+        if heads.count % ranks:
+            raise ValueError(f"the tensor parallel size must divide the {heads.count} KV heads")
+        own_heads = heads.count // ranks
+        share = convolution.hidden_size // (own_heads if convolution.replicates_hidden else heads.count)
+        width = 1 << (heads.key_dim + heads.value_dim + 2 * share - 1).bit_length()
+        yield _Cache(group, layers, convolution.kernel * own_heads * width * DTYPE_BYTES["bfloat16"], ranks)
+
+
+def _equalize_pages(caches: list[_Cache]) -> list[_Cache]:
+    """Give a smaller page a longer block if that fills the largest page exactly, or else pad the page."""
+    widest = max((cache.page_bytes for cache in caches), default=0)
+    equalized = []
+    for cache in caches:
+        factor = 1 if widest % cache.page_bytes else widest // cache.page_bytes
+        group = replace(cache.group, block_tokens=factor * cache.group.block_tokens)
+        equalized.append(replace(cache, group=group, page_bytes=widest))
+    return equalized
+
+
+def _chunk_tokens(engine: Engine, caches: list[_Cache], index_caches: list[_Cache]) -> int:
+    """Return the length of a chunk, which depends on the number of layers in vLLM's largest groups."""
+    counts = [cache.layers for cache in caches]
+    if index_caches:
+        # The indexers join the first cache's group, which stays whole. The group size minimizes the padding.
+        sizes = range(max(counts), counts[0] - 1, -1)
+        group_layers = min(sizes, key=lambda size: sum(-count % size for count in counts))
+    else:
+        group_layers = max(counts) if max(counts) < 1.5 * min(counts) else min(counts)
+    rank_bytes = [_largest_group(cache.layers, group_layers) * cache.page_bytes for cache in caches]
+    rank_bytes[0] += sum(cache.layers * cache.page_bytes for cache in index_caches)
+    groups = {number: cache.group for number, cache in enumerate(caches)}
+    return choose_chunk_tokens(groups, dict(enumerate(rank_bytes)), engine.chunk_tokens)
+
+
+def _chunk_layout(model: Model, engine: Engine, tokens: int, caches: list[_Cache]) -> Layout:
+    """Return the layout of these caches in chunks of `tokens`."""
+    full_bytes = sum(cache.stored_bytes(tokens) for cache in caches if not cache.group.is_trailing)
+    trailing = [cache for cache in caches if cache.group.is_trailing]
+    if not trailing:
+        return Layout(tokens, full_bytes, full_chunks=1)
+
+    lengths = [_checkpoint_tokens(cache.group, tokens) for cache in trailing]
+    checkpoint_bytes = sum(map(_Cache.stored_bytes, trailing, lengths))
+    # The curve needs equal blocks, so a checkpoint with several kinds of layer is spread evenly over them.
+    most_blocks = 1 if model.states else _divide_up(max(lengths), tokens)
+    blocks = next(count for count in range(most_blocks, 0, -1) if checkpoint_bytes % count == 0)
+    unit = math.gcd(full_bytes, checkpoint_bytes // blocks)
+    return Layout(
+        tokens,
+        chunk_bytes=unit,
+        full_chunks=full_bytes // unit,
+        trailing_chunks=checkpoint_bytes // blocks // unit,
+        checkpoint_blocks=blocks,
+        interval_blocks=_divide_up(engine.checkpoint_interval, tokens),
+        step_blocks=max(1, engine.max_num_batched_tokens // tokens) if model.states else 0,
+        local_blocks=_divide_up(model.window, tokens) if Layer.CHUNKED in model.layers else 0,
+    )
+
+
+def _checkpoint_tokens(group: Group, chunk_tokens: int) -> int:
+    """Return the tokens that a trailing group's largest checkpoint covers."""
+    if group.kind is Kind.LOCAL:
+        # Local attention restarts at each multiple of the window, so a checkpoint never needs a full window.
+        return max(chunk_tokens, group.window - chunk_tokens)
+    return max(1, group.window)
 
 
 def _token_bytes(model: Model, heads: Heads, engine: Engine) -> int:
     """Return the bytes of one token in one layer of one rank."""
-    ranks = engine.tensor_parallel_size
+    ranks = engine.tensor_parallel_size if heads.is_sharded else 1
     if heads.count % ranks and ranks % heads.count:
         raise ValueError(
             f"the tensor parallel size must be a divisor or a multiple of the {heads.count} KV heads"
@@ -185,61 +311,22 @@ def _token_bytes(model: Model, heads: Heads, engine: Engine) -> int:
     return max(1, heads.count // ranks) * (heads.key_dim + heads.value_dim) * element_bytes
 
 
-def _hybrid_layout(model: Model, engine: Engine, shortest: int, token_bytes: dict[Layer, int]) -> Layout:
-    """Return the layout of a model with windows or recurrent states.
-
-    `token_bytes` has one rank's bytes per token of each kind of layer. `shortest` is the block size, in
-    tokens, of the kind with the most bytes per token.
-    """
-    widest = max(token_bytes.values())
-    # A layer with fewer bytes per token gets a longer block if that fills the page exactly, or else is
-    # padded.
-    blocks = {kind: shortest * (1 if widest % size else widest // size) for kind, size in token_bytes.items()}
-    fewest = min(model.layers.values())
-    most = max(model.layers.values())
-    group_layers = most if most < 1.5 * fewest else fewest
-    page_bytes = shortest * widest
-    groups = {}
-    rank_bytes = {}
-    for number, (kind, layers) in enumerate(model.layers.items()):
-        groups[number] = Group(blocks[kind], _KINDS[kind], model.window)
-        largest_group = _divide_up(layers, _divide_up(layers, group_layers))
-        rank_bytes[number] = largest_group * page_bytes
-    block_tokens = choose_chunk_tokens(groups, rank_bytes, engine.chunk_tokens)
-
-    def stored_bytes(kind: Layer, tokens: int) -> int:
-        pages = model.layers[kind] * _divide_up(tokens, blocks.get(kind, 1))
-        return _storing_ranks(model, engine, kind) * pages * page_bytes
-
-    [trailing] = model.layers.keys() - {Layer.FULL}
-    checkpoint_tokens = block_tokens if model.state else model.window
-    if trailing is Layer.CHUNKED:
-        # Local attention restarts at each multiple of the window, so a checkpoint never needs a full window.
-        checkpoint_tokens = max(block_tokens, model.window - block_tokens)
-    full_bytes = stored_bytes(Layer.FULL, block_tokens)
-    trailing_bytes = stored_bytes(trailing, min(block_tokens, checkpoint_tokens))
-    unit = math.gcd(full_bytes, trailing_bytes)
-    return Layout(
-        block_tokens,
-        chunk_bytes=unit,
-        full_chunks=full_bytes // unit,
-        trailing_chunks=trailing_bytes // unit,
-        checkpoint_blocks=_divide_up(checkpoint_tokens, block_tokens),
-        interval_blocks=_divide_up(engine.checkpoint_interval, block_tokens),
-        step_blocks=max(1, engine.max_num_batched_tokens // block_tokens) if model.state else 0,
-        local_blocks=_divide_up(model.window, block_tokens) if trailing is Layer.CHUNKED else 0,
-    )
-
-
 def _state_bytes(state: State, engine: Engine) -> int:
-    """Return the bytes of one layer's state over all ranks. An FP8 KV cache does not quantize the state."""
-    ranks = engine.tensor_parallel_size
+    """Return the bytes of one layer's state on one rank. An FP8 KV cache does not quantize the state."""
+    ranks = 1 if state.is_replicated else engine.tensor_parallel_size
     element_bytes = max(2, DTYPE_BYTES[engine.kv_cache_dtype])
     if state.value_heads % ranks:
         raise ValueError(f"the tensor parallel size must divide the {state.value_heads} heads of a state")
-    values = state.value_heads * state.value_dim
-    convolution = (values + 2 * max(state.key_heads, ranks) * state.key_dim) * (state.conv_kernel - 1)
-    return convolution * element_bytes + values * state.key_dim * (4 if state.is_float32 else element_bytes)
+    values = state.value_heads // ranks * state.value_dim
+    keys = _divide_up(state.key_heads, ranks) * state.key_dim
+    convolution = (keys + state.updates * (keys + values)) * (state.conv_kernel - 1)
+    matrix = values * state.key_dim
+    return max(1, convolution * element_bytes + matrix * (4 if state.is_float32 else element_bytes))
+
+
+def _largest_group(layers: int, limit: int) -> int:
+    """Return the size of the largest group if `layers` are divided evenly into groups of at most `limit`."""
+    return _divide_up(layers, _divide_up(layers, limit))
 
 
 def _divide_up(dividend: int, divisor: int) -> int:

@@ -15,7 +15,7 @@ def automatic_dtype(model: Model, files: ModelFiles) -> str:
     Raises:
         UnsupportedModelError: The model checkpoint specifies a 4-bit cache.
     """
-    if model.compressed:
+    if model.prefers_fp8:
         return "fp8"
     # vLLM reads ModelOpt's own file only if config.json says nothing about quantization.
     top_level = section(files.config, "quantization_config") or files.quantization

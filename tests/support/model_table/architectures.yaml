@@ -337,7 +337,8 @@ architectures:
   MixtralForCausalLM: {models: Mixtral, model_type: mixtral}
   ModernBertDecoderForCausalLM: {models: ModernBertDecoder, model_type: modernbert-decoder}
   Molmo2ForConditionalGeneration: {models: Molmo 2, model_type: molmo2, like: llama, text_only: true,
-    answers: {vllm.model_executor.models.molmo2.fields: []}, text_config: *qwen3, image_patch_id: 1}
+    answers: {vllm.model_executor.models.molmo2.fields: []}, image_patch_id: 1,
+    text_config: {<<: *qwen3, num_hidden_layers: 48, num_key_value_heads: 4}}
   Molmo3ForConditionalGeneration: {models: Molmo 3, model_type: molmo3}
   MolmoForCausalLM: {models: Molmo, model_type: molmo, like: llama, text_only: true, embedding_size: null,
     qkv_bias: true, attention_layer_norm: false, layer_norm_eps: 1.0e-6, layer_norm_type: rms,
@@ -368,7 +369,7 @@ architectures:
     text_only: true, image_token_id: 1, text_config: {model_type: llama, num_hidden_layers: 4,
     num_key_value_heads: 1, layer_types: [linear_attention, full_attention, linear_attention, full_attention],
     index_topk: 2048, index_head_dim: 128, gdp_conv_kernel: 4, gdp_head_dim: 64, gdp_key_head_dim: 128,
-    gdp_num_groups: 32, gdp_num_heads: 32, gdp_num_householder: 2, gdp_norm_eps: 1.0e-5,
+    head_dim: 256, gdp_num_groups: 32, gdp_num_heads: 32, gdp_num_householder: 2, gdp_norm_eps: 1.0e-5,
     wide_residual_num_streams: 1, wide_residual_learned_retention: false,
     wide_residual_retention_max_forget: 0.5, residual_in_fp32: false}, mocks: [flashinfer],
     answers: {vllm.models.nemotron_shortcut.nvidia.sdsa.flashinfer_ops.missing_requirements: []}}

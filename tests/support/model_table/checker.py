@@ -20,7 +20,7 @@ from bench.vllm.server import connector_config
 from tests.support.engine_testbed import ALWAYS_LOAD, GATEWAY_SETTINGS
 from tests.support.model_table.architectures import Architecture
 from tests.support.model_table.logs import check_log, read_chunk_tokens
-from tests.support.model_table.results import Cache, LayoutCheckError, Refused
+from tests.support.model_table.results import Cache, Chunks, LayoutCheckError, Refused
 
 if TYPE_CHECKING:
     from bench.vllm.emulated.engine import Engine
@@ -127,6 +127,13 @@ class Checker:
         arguments = (self._complete(architecture), log_file.with_suffix(".model"), bug)
         cache: Cache = self._emulator.call(f"{__package__}.survey:plan", arguments, log_file)
         return cache
+
+    def plan_chunks(self, architecture: Architecture) -> Chunks:
+        """Build an architecture that akv accepts, and measure its chunks. See `survey.plan_chunks`."""
+        log_file = self.log_file(architecture)
+        arguments = (self._complete(architecture), log_file.with_suffix(".model"))
+        chunks: Chunks = self._emulator.call(f"{__package__}.survey:plan_chunks", arguments, log_file)
+        return chunks
 
     def run(
         self, architecture: Architecture, cache: Cache, bug: str | None = None, depth: Depth = Depth.SHALLOW

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Any
 
 
 class LayoutCheckError(ValueError):
@@ -27,6 +28,19 @@ class Cache:
     window: int
     block_tokens: int
     blocks: int
+
+
+@dataclass(frozen=True)
+class Chunks:
+    """The chunks that the connector would store for an architecture.
+
+    Attributes:
+        config: The entry's `config.json` as Transformers would save it, which includes the omitted fields.
+        plans: The results of `measure_chunks`, by tensor parallel size and KV cache dtype.
+    """
+
+    config: dict[str, Any]
+    plans: dict[tuple[int, str], dict[str, int]]
 
 
 @dataclass(frozen=True)

@@ -1,18 +1,21 @@
 """Builds an architecture from vLLM's class, and describes its KV cache, and restores each of its layers.
 
-Each call of `survey` or `plan` needs a process of its own.
+Each call of `survey`, `plan` or `plan_chunks` needs a process of its own.
 """
 
 from __future__ import annotations
 
+import json
 import random
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from unittest.mock import patch
 
 from akv_client.vllm.support import UnsupportedError
 from pydantic import ValidationError
 from vllm.config import VllmConfig
+from vllm.transformers_utils.config import get_config
 from vllm.utils.math_utils import cdiv
 from vllm.v1.core import single_type_kv_cache_manager as managers
 from vllm.v1.kv_cache_interface import KVCacheConfig, KVCacheGroup, KVCacheSpec, MLAAttentionSpec
@@ -24,10 +27,11 @@ from tests.support.model_table import stand_ins
 from tests.support.model_table.architectures import Architecture
 from tests.support.model_table.classes import check_class
 from tests.support.model_table.logs import read_chunk_tokens
-from tests.support.model_table.results import Cache, LayoutCheckError, Refused
+from tests.support.model_table.results import Cache, Chunks, LayoutCheckError, Refused
 from tests.support.vllm_planner.plan import measure_chunks, plan_engine
 
 _NODE_RANKS = 8
+_OTHER_SETTINGS = ((2, "fp8"), (_NODE_RANKS, "auto"))
 _DEEP_REQUESTS = 4  # Repeated layers may form more KV groups, of which each needs blocks of its own.
 _MAX_WINDOW = 8192  # The prompts do not fill longer windows.
 _KINDS = {
@@ -80,6 +84,23 @@ def plan(architecture: Architecture, directory: Path, bug: str | None) -> Cache:
     return _describe_cache(architecture, directory)
 
 
+def plan_chunks(architecture: Architecture, directory: Path) -> Chunks:
+    """Plan the chunks with the defaults, and with those of `_OTHER_SETTINGS` that vLLM accepts."""
+    stand_ins.install(architecture)
+    write_model(directory, architecture.engine(1, 0, None, Depth.CONFIGURED))
+    plans = {(1, "auto"): measure_chunks(*_plan(architecture, directory, 1))}
+    for ranks, dtype in _OTHER_SETTINGS:
+        # A model raises AttributeError if it uses a media encoder that the ranks cannot divide.
+        with suppress(ValueError, AssertionError, NotImplementedError, AttributeError):
+            plans[ranks, dtype] = measure_chunks(*_plan(architecture, directory, ranks, kv_cache_dtype=dtype))
+
+    config = get_config(directory, trust_remote_code=False)
+    fields = config.to_dict()
+    if config.get_text_config() is not config:
+        fields["text_config"] = config.get_text_config()
+    return Chunks(json.loads(json.dumps(fields, default=lambda section: section.to_dict())), plans)
+
+
 def _restore_a_chunk(engine: Engine, chunk_tokens: int) -> None:
     """Store a prompt, erase the device, and let the next request check what the connector restores."""
     prompt = random.Random(0).choices(range(VOCABULARY), k=chunk_tokens + 1)
@@ -95,8 +116,10 @@ def _message(error: Exception) -> str:
     return str(error.errors()[0]["ctx"]["error"] if isinstance(error, ValidationError) else error)
 
 
-def _plan(architecture: Architecture, directory: Path, ranks: int) -> tuple[VllmConfig, KVCacheConfig]:
-    return plan_engine(architecture.engine_flags(ranks) | {"model": str(directory)})
+def _plan(
+    architecture: Architecture, directory: Path, ranks: int, **flags: str
+) -> tuple[VllmConfig, KVCacheConfig]:
+    return plan_engine(architecture.engine_flags(ranks) | flags | {"model": str(directory)})
 
 
 def _describe_cache(architecture: Architecture, directory: Path) -> Cache:

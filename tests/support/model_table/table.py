@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Mapping
 
@@ -29,6 +30,11 @@ def render(results: Mapping[Architecture, Result]) -> str:
     architectures = sorted(results, key=lambda each: (each.models.lower(), each.name))
     rows = "".join(_row(each, results[each]) for each in architectures)
     return introduction + _MARKER + _summary(list(results.values())) + rows
+
+
+def checked_architectures() -> list[str]:
+    """Return the names of the architectures that the committed table calls layout checked."""
+    return re.findall(r"`(\w+)` \| Layout checked \|", PAGE.read_text())
 
 
 def _summary(results: list[Result]) -> str:

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from akv.cli.sizing.catalog import parse_model
+from akv.cli.sizing.fields import language_model
 from akv.cli.sizing.layout import Engine, Layout, plan_layout
 from akv.cli.sizing.model import Layer, UnsupportedModelError
 from bench.model_configs import CONFIGS
@@ -109,6 +110,31 @@ def test_compressed_attention() -> None:
         layout_of("DeepSeek-V4-Flash")
 
 
+def test_replayed_windows_and_shared_histories_are_not_stored() -> None:
+    layout = layout_of("DeepSeek-V4.1-Flash", kv_cache_dtype="fp8")
+    assert layout.bytes_per_token * 64 == 3 * (19_008 + 4608) + 37_440 + 8640
+    assert layout.checkpoint_bytes == 0
+
+
+def test_pooled_index_keys_beside_recurrent_layers() -> None:
+    layout = layout_of("GLM-5.3-Flash", tensor_parallel_size=8, checkpoint_interval=0)
+    assert layout.bytes_per_token == 11 * (1024 + 132 / 4)
+    assert layout.checkpoint_bytes == 34 * 8 * 640 * 1024
+
+
+def test_architecture_decides_before_the_model_type() -> None:
+    gemma = CONFIGS["gemma-3-27b"]["text_config"] | {"layer_types": ["sliding_attention"] * 62}
+    assert parse_model(gemma).layers == {Layer.WINDOW: 62}
+    assert parse_model(gemma | {"architectures": ["Rnj1ForCausalLM"]}).layers == {Layer.FULL: 62}
+
+
+@pytest.mark.parametrize(
+    "config", [{"llm_config": LLAMA}, {"language_config": LLAMA}, {"thinker_config": {"text_config": LLAMA}}]
+)
+def test_language_model_may_be_nested(config: dict[str, Any]) -> None:
+    assert parse_model(config) == parse_model(LLAMA)
+
+
 def test_gemma4_as_transformers_saves_it() -> None:
     published = CONFIGS["gemma-4-26B"]
     overrides = {f"{number:02}": {"head_dim": 512, "num_key_value_heads": 2} for number in range(5, 30, 6)}
@@ -125,9 +151,10 @@ def test_layers_without_attention_store_nothing() -> None:
 @pytest.mark.parametrize("name", CONFIGS)
 def test_invalid_fields_raise_no_other_error(name: str) -> None:
     values: tuple[object, ...] = (None, 0, -1, 1, 1 << 50, "x", [], [[]], {"x": []})
-    for field, value in product(CONFIGS[name], values):
+    config = language_model(CONFIGS[name])
+    for field, value in product(config, values):
         with suppress(UnsupportedModelError):
-            assert plan_layout(parse_model(CONFIGS[name] | {field: value}), Engine("fp8")).chunk_bytes > 0
+            assert plan_layout(parse_model(config | {field: value}), Engine("fp8")).chunk_bytes > 0
 
 
 def test_checkpoint_interval_is_rounded_up_to_whole_blocks() -> None:
@@ -163,7 +190,11 @@ def test_window_applies_only_where_it_is_used() -> None:
         (LLAMA | {"model_type": "jamba"}, "model type jamba"),
         (LLAMA | {"layer_types": ["full_attention", "conv"]}, "layers of type conv"),
         (LLAMA | {"layer_types": ["mamba", "sliding_attention"]}, "layers of type mamba"),
-        (CONFIGS["granite-4.0-h-small"] | {"layer_types": ["mamba"] * 40}, "no attention layers"),
+        (CONFIGS["granite-4.0-h-small"] | {"layer_types": ["mlp"] * 40}, "no layers with a cache"),
+        (
+            LLAMA | {"model_type": "plamo3", "interleaved_sliding_window": [64, 128]},
+            "differ in their windows",
+        ),
         (LLAMA | {"model_type": "granitemoehybrid"}, "does not list"),
         (LLAMA | {"num_hidden_layers": "80"}, "num_hidden_layers"),
         (LLAMA | {"num_key_value_heads": [8, 4]}, "num_key_value_heads"),
