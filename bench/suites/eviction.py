@@ -41,6 +41,9 @@ _SEGMENT_BYTES = 56 << 10
 _LABEL_AND_TEST_BYTES = 12 << 10
 _SEGMENTS = (4900, 9800)
 _QUICK_SEGMENTS = (1024,)
+# These cards hold only a few conversations, so they are rewritten many times in few requests.
+_SMALL_SEGMENTS = (256, 512, 1024, 2048)
+_SMALL_SEGMENTS_PER_REQUEST = 2
 # A worker's PUT has at most 32 MiB.
 _VALUES_PER_PUT = 3
 _CONVERSATIONS = 16
@@ -52,7 +55,7 @@ _SETTINGS = {"lookup_timeout_ms": 30_000, "io_timeout_ms": 1000 * _TIMEOUT, "thr
 
 
 @dataclass(frozen=True)
-class _Outcome:
+class Outcome:
     """A replay's prefix hits in chunks, and the write amplification and mean live share of the full card."""
 
     hits: int
@@ -102,7 +105,7 @@ def run(options: Options, result: Result) -> None:
 
     The results do not depend on speed, so each case runs once.
     """
-    prompts = _prompts(options)
+    prompts = read_prompts(options.trace, _QUICK_REQUESTS if options.quick else _REQUESTS)
     result.conditions = {
         "trace": options.trace.name if options.trace else "generated",
         "requests": len(prompts),
@@ -113,24 +116,32 @@ def run(options: Options, result: Result) -> None:
         "values_per_segment": _VALUES_PER_SEGMENT,
         **_SETTINGS,
     }
-    for segments in _QUICK_SEGMENTS if options.quick else _SEGMENTS:
-        case = f"{segments:,} segments"
-        print(f"Replaying on {case}", file=sys.stderr)
-        _measure(prompts, segments, case, result)
+    for segments in _QUICK_SEGMENTS if options.quick else (*_SMALL_SEGMENTS, *_SEGMENTS):
+        print(f"Replaying on {segments:,} segments", file=sys.stderr)
+        _measure(prompts, segments, result, is_small=segments in _SMALL_SEGMENTS and not options.quick)
 
 
-def _measure(prompts: Sequence[Prompt], segments: int, case: str, result: Result) -> None:
+def _measure(prompts: Sequence[Prompt], segments: int, result: Result, *, is_small: bool) -> None:
+    """Add a card's results. A small card replays fewer requests, so its hits are not comparable."""
+    case = f"{segments:,} segments"
+    if is_small:
+        prompts = prompts[: segments // _SMALL_SEGMENTS_PER_REQUEST]
     chunks = sum(map(len, prompts))
     capacity = segments * _VALUES_PER_SEGMENT // len(_RANKS)
     lru = lru_hits(prompts, capacity)
-    best = optimal_hits(prompts, capacity)
-    with _start_server(segments) as (card, client):
-        ours = _replay(prompts, _Engine(client), card, segments)
-    for system, hits in (("LRU", lru), ("akv", ours.hits), ("optimum", best)):
-        result.add(case, system, "% hits", 100 * hits / chunks)
+    ours = replay_on_card(prompts, segments)
+    if not is_small:
+        for system, hits in (("LRU", lru), ("akv", ours.hits), ("optimum", optimal_hits(prompts, capacity))):
+            result.add(case, system, "% hits", 100 * hits / chunks)
     result.add(case, "bytes written / stored", "full card", ours.amplification)
     result.add(case, "live bytes / capacity", "full card", ours.live_share)
     result.add(case, "tokens computed / with LRU", "full card", (chunks - ours.hits) / (chunks - lru))
+
+
+def replay_on_card(prompts: Sequence[Prompt], segments: int) -> Outcome:
+    """Serve the prompts from a new card with this many segments."""
+    with _start_server(segments) as (card, client):
+        return _replay(prompts, _Engine(client), card, segments)
 
 
 def lru_hits(prompts: Sequence[Prompt], capacity: int) -> int:
@@ -166,17 +177,17 @@ def optimal_hits(prompts: Sequence[Prompt], capacity: int) -> int:
     return hits
 
 
-def _prompts(options: Options) -> list[Prompt]:
-    """Return the chunk hashes of each request of the selected trace, or else of generated agents."""
-    if options.trace:
-        workload = read_workload(options.trace, _CONVERSATIONS)
+def read_prompts(trace: Path | None, requests: int) -> list[Prompt]:
+    """Return the chunk hashes of the first requests of a trace, or else of generated agents."""
+    if trace:
+        workload = read_workload(trace, _CONVERSATIONS)
     else:
         workload = Workload.from_conversations(generate_agents(), _CONVERSATIONS)
     # A block id identifies its whole prefix, so a chunk is identified by the block that contains its end,
     # and by its position, because a block may contain several chunks.
     chunk_hash = cache(lambda block_id, end: block_key(block_id) + end.to_bytes(4))
     prompts: list[Prompt] = []
-    for request in workload.requests[: _QUICK_REQUESTS if options.quick else _REQUESTS]:
+    for request in workload.requests[:requests]:
         ids = request.block_ids
         tokens = min(request.tokens, len(ids) * workload.block_tokens)
         ends = range(DEFAULT_CHUNK_TOKENS - 1, tokens, DEFAULT_CHUNK_TOKENS)
@@ -204,7 +215,7 @@ def _start_server(segments: int) -> Iterator[tuple[LocalCard, Client]]:
             yield card, client
 
 
-def _replay(prompts: Sequence[Prompt], engine: _Engine, card: LocalCard, segments: int) -> _Outcome:
+def _replay(prompts: Sequence[Prompt], engine: _Engine, card: LocalCard, segments: int) -> Outcome:
     samples = []
     for hashes in prompts:
         engine.serve(hashes)
@@ -221,4 +232,4 @@ def _replay(prompts: Sequence[Prompt], engine: _Engine, card: LocalCard, segment
     stored = full[-1]["bytes_stored"] - filling[-1]["bytes_stored"]
     capacity = segments * _VALUES_PER_SEGMENT * (len(_VALUE) + _ENVELOPE_BYTES)
     live_share = fmean(stats["bytes"] for stats in full) / capacity
-    return _Outcome(engine.hits, written / stored / overhead, live_share)
+    return Outcome(engine.hits, written / stored / overhead, live_share)

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from akv.cli.replay.workload import Request, Workload
 from akv.cli.sizing.curve import UNLIMITED, Totals, compute_curve
 from akv.cli.sizing.footprint import Footprint
+from akv.cli.sizing.full_card import LEAST_LIVE_SHARE, full_card
 from akv.cli.sizing.layout import Layout
 from controlplane.gateway.throughput import DRIVE_RATE, MEMORY_TIER_SHARE
 from controlplane.model.nvme import DEFAULT_DRIVES_PER_CARD, DEFAULT_DWPD
@@ -17,9 +18,6 @@ from controlplane.model.nvme import DEFAULT_DRIVES_PER_CARD, DEFAULT_DWPD
 VALUE_OVERHEAD_BYTES = 64 + 128
 # A capacity is sufficient if it gets this share of an unlimited cache's hits.
 SUFFICIENT_SHARE = 0.99
-# Conservative figures for a full software card under agent traffic, from docs/design/eviction.md.
-_WRITE_AMPLIFICATION = 1.1
-_LIVE_SHARE = 0.85
 _DAY_S = 86_400
 _MAX_POINTS = 26
 
@@ -158,10 +156,10 @@ class _ScaledWorkload:
 
     def simulate(self, hardware: Hardware, progress: _Progress) -> tuple[list[Point], Point, float, float]:
         """Return the ascending curve, the drives' point, and the hit ratios of all memory and of the tier."""
-        holds_everything = self.unlimited.written_chunks * self._stored_chunk_bytes / _LIVE_SHARE
+        holds_everything = self.unlimited.written_chunks * self._stored_chunk_bytes / LEAST_LIVE_SHARE
         capacities = _capacities(2 * self._conversation_bytes * self.scale, holds_everything)
         capacities.append(hardware.drives * hardware.drive_bytes)
-        chunks = [int(capacity * _LIVE_SHARE / self._stored_chunk_bytes) for capacity in capacities]
+        chunks = [int(size * full_card(size).live_share / self._stored_chunk_bytes) for size in capacities]
         for memory_bytes in (hardware.host_memory_bytes, hardware.memory_tier_bytes):
             chunks.append(int(memory_bytes / self._layout.chunk_bytes / self.scale))
         requests = progress(self._workload.requests)
@@ -179,7 +177,7 @@ class _ScaledWorkload:
             hit_ratio=totals.hit_tokens / self.tokens,
             read_bytes_per_s=read_rate,
             write_bytes_per_s=write_rate,
-            drive_writes_per_day=write_rate * _WRITE_AMPLIFICATION * _DAY_S / capacity,
+            drive_writes_per_day=write_rate * full_card(capacity).write_amplification * _DAY_S / capacity,
         )
 
 

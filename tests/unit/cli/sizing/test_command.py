@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from akv.cli.sizing.config_file import ModelFiles, read_files
+from akv.cli.sizing.full_card import full_card
 from bench.model_configs import CONFIGS
 from tests.support.akv_command import run_akv, write_conversations, write_trace
 from tests.support.model_configs import MODELOPT_FILE, write_model
@@ -44,14 +45,26 @@ def size(model: Path, capsys: pytest.CaptureFixture[str]) -> Size:
 def test_figures_follow_from_the_workload(size: Size) -> None:
     report = json.loads(size("--json"))
     assert (report["requests_per_s"], report["unlimited_hit_ratio"]) == (1.6, 0.5)
-    assert report["sufficient_bytes"] == 24 << 30, "eight conversations take 18.4 GiB with garbage"
+    assert report["sufficient_bytes"] == 24 << 30, "eight conversations take 15.6 GiB, without the garbage"
     smallest, *_, largest = report["curve"]
     assert smallest["hit_ratio"] == smallest["read_bytes_per_s"] == 0
     assert smallest["write_bytes_per_s"] == pytest.approx(160 * (BLOCK_BYTES + 192))
     assert largest["read_bytes_per_s"] == pytest.approx(80 * BLOCK_BYTES)
-    daily_writes = 1.1 * 80 * (BLOCK_BYTES + 192) * 86_400
-    assert largest["drive_writes_per_day"] == pytest.approx(daily_writes / largest["capacity_bytes"])
+    daily_stores = 80 * (BLOCK_BYTES + 192) * 86_400
+    for point in (largest, report["on_drives"]):
+        daily_writes = daily_stores * full_card(point["capacity_bytes"]).write_amplification
+        assert point["drive_writes_per_day"] == pytest.approx(daily_writes / point["capacity_bytes"])
     assert report["endurance_bytes"] == pytest.approx(daily_writes / 3)
+
+
+def test_small_card_has_more_garbage(size: Size) -> None:
+    """The open conversations take 82 % of the drives in both cases."""
+
+    def hit_ratio(scale: int) -> object:
+        options = ("--request-rate", 1.6 * scale, "--drives", scale, "--drive-size", "19G")
+        return json.loads(size("--json", *options))["on_drives"]["hit_ratio"]
+
+    assert hit_ratio(1) != hit_ratio(100) == 0.5
 
 
 @pytest.mark.parametrize(
@@ -163,6 +176,13 @@ def test_bytes_per_token_sizes_any_model(size: Size, model: Path) -> None:
     assert given["curve"] == known["curve"]
     assert "akv refuses" in given["warnings"][0]
     assert run_akv("size", "--bytes-per-token", 1000, "--trace", model / "trace") == 0
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_files_may_have_a_byte_order_mark(model: Path, encoding: str) -> None:
+    (model / "config.json").write_text(json.dumps(LLAMA), encoding)
+    (model / "hf_quant_config.json").write_text(json.dumps(MODELOPT_FILE), encoding)
+    assert read_files(str(model)) == ModelFiles(LLAMA, MODELOPT_FILE)
 
 
 def test_text_has_a_plot(size: Size) -> None:
