@@ -177,6 +177,11 @@ class NamespaceTable:
         """Replace the replies to a STATS request for a namespace's history, by namespace."""
     def status(self) -> list[NamespaceStatus]:
         """Return the namespaces that have a session."""
+    def take_opened(self) -> set[str]:
+        """Return the namespaces in which a session has opened since the previous call."""
+    @property
+    def change_fd(self) -> int:
+        """A non-blocking eventfd that signals a new session, generation or secret. Do not close it."""
     @property
     def clear_fd(self) -> int:
         """A non-blocking eventfd that is signalled when a client clears a namespace. Do not close it."""
@@ -256,6 +261,13 @@ class Dataplane:
     def set_dhchap_secret(self, secret: str) -> None:
         """Replace the DH-HMAC-CHAP secret for new connections to cards."""
 
+    def tenants(self) -> set[str]:
+        """Return the namespaces that have a secret."""
+    def publish_namespaces(self, named: set[str], unnamed: set[str]) -> None:
+        """Tell the software cards and the memory tier which blocks of these namespaces are still reachable.
+
+        The cards also get the names in `named`. A card that connects later gets the latest call's content.
+        """
     def set_secrets(self, secrets: dict[str, bytes]) -> None:
         """Replace the namespace secrets and close the sessions whose secret was changed or removed.
 

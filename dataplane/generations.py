@@ -156,6 +156,15 @@ class GenerationStore:
             for name, clear in self._state.clears.items()
         ]
 
+    def cleared_names(self) -> set[str]:
+        """Return the namespaces that have a generation of their own."""
+        return {*self._state.namespaces, *self._table.pending_clears()[1]}
+
+    def has_lost_generation(self, name: str) -> bool:
+        """Return True if the namespace uses a private generation because the saved clears were damaged."""
+        shared = self._state.shared_generation(name)
+        return self._state.safe_generation(shared) != shared
+
     async def _adopt(self, clears: dict[str, Clear]) -> None:
         old = self._state
         # A client's clear that is not saved yet stays in effect, and `_save` dates it after the peer's clear.

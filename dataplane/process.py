@@ -38,6 +38,7 @@ from dataplane.host import (
     umask,
 )
 from dataplane.memory_tier import MemoryTierSize
+from dataplane.namespaces import NamespacePublisher
 from dataplane.resources import PathChecker, memory_budgets
 from dataplane.servicer import DataplaneServicer
 from dataplane.start_clean import erase_cards
@@ -162,6 +163,7 @@ async def serve(source: ConfigSource, dataplane: Dataplane, tier: MemoryTierSize
             work = [
                 generations.run(),
                 history.run(),
+                NamespacePublisher(dataplane, generations, Path(config.state_dir)).run(),
                 source.watch(partial(_reload_secrets, dataplane)),
                 tier.follow(dataplane.set_memory_tier_size),
             ]

@@ -8,7 +8,7 @@ add_library(akv_softcard STATIC
             store/key_index.cpp store/lender.cpp store/log_reader.cpp store/log_writer.cpp store/loss.cpp
             store/memory_store.cpp store/record_index.cpp store/recovery.cpp store/segment_manager.cpp
             store/stale_marker.cpp store/trusted_path.cpp
-            target/admin_commands.cpp target/connection.cpp target/controller.cpp target/fabrics_commands.cpp
+            target/admin_commands.cpp target/cache_namespaces.cpp target/connection.cpp target/controller.cpp target/fabrics_commands.cpp
             target/identify.cpp target/kv_commands.cpp target/local_host.cpp target/local_listener.cpp
             target/local_store.cpp target/rdma_connection.cpp target/rdma_listener.cpp
             target/target.cpp target/tcp_connection.cpp target/tcp_listener.cpp target/worker.cpp

@@ -23,7 +23,7 @@ def register(app: typer.Typer) -> None:
 
 
 def list_namespaces(context: typer.Context, watch: WatchFlag = False, every: WatchEvery = 2.0) -> None:
-    """List the namespaces that have a client or were cleared since the last prune."""
+    """List the namespaces that have blocks or a client, or were cleared since the last prune."""
     session = session_of(context)
     fetch = partial(session.fetch, "namespace list", cache_pb2.ListNamespacesRequest())
     session.present(fetch, render_cache.namespaces_table, watch, every)

@@ -8,17 +8,39 @@ from rich.console import Group, RenderableType
 
 from clustercli.render.common import new_table, time_text
 from clustercli.render.status import GATEWAYS_UNKNOWN
+from controlplane.base.units import format_bytes
 
 
 def namespaces_table(document: dict[str, Any]) -> RenderableType:
-    table = new_table("namespaces", ("name", "last cleared", "gateways with clients", "gateways behind"))
+    headings = ("name", "on the cards", "last cleared", "gateways with clients", "gateways behind")
+    table = new_table("namespaces", headings)
     for namespace in document["namespaces"]:
         cleared = time_text(namespace["cleared"]) or "-"
-        counts = (namespace["gateways"], namespace["gateways_behind"])
-        table.add_row(namespace["name"], cleared, *("unknown" if n is None else str(n) for n in counts))
+        counts = (
+            "unknown" if n is None else str(n) for n in (namespace["gateways"], namespace["gateways_behind"])
+        )
+        table.add_row(namespace["name"], _stored_text(namespace), cleared, *counts)
+    notes = []
+    if document["unnamed_bytes"]:
+        size = format_bytes(document["unnamed_bytes"])
+        notes.append(f"Another {size} belong to namespaces that are listed once a client connects to them.")
+    if document["unreported_cards"]:
+        cards = ", ".join(document["unreported_cards"])
+        notes.append(
+            f"Sizes are unknown, because only running software cards report them. No report from: {cards}."
+        )
     if document["gateways_unknown"]:
-        return Group(table, f"Namespaces may be missing: {GATEWAYS_UNKNOWN}.")
-    return table
+        notes.append(f"Namespaces may be missing: {GATEWAYS_UNKNOWN}.")
+    return Group(table, *notes)
+
+
+def _stored_text(namespace: dict[str, Any]) -> str:
+    if namespace["used_bytes"] is None:
+        return "unknown"
+    text = format_bytes(namespace["used_bytes"])
+    if namespace["cleared_bytes"]:
+        text += f" (+ {format_bytes(namespace['cleared_bytes'])} cleared)"
+    return text
 
 
 def cleared_text(namespace: dict[str, Any], program: str = "clustercli") -> str:

@@ -57,6 +57,7 @@ from controlplane.cluster.security.revocations import Revocations
 from controlplane.cluster.settings import DOCKER, MTLS, ClusterSettings
 from controlplane.etcd.election import ElectionState
 from controlplane.health.card_cli import CardCli
+from controlplane.health.namespace_usage import NamespaceUsageReader
 from controlplane.health.wear import WearMonitor
 from controlplane.model.alarms import Alarm
 from controlplane.model.events import RecordEvent
@@ -158,7 +159,9 @@ class ClusterService:
 
         self._joiner = ClusterJoiner(settings, local, credentials, self._issuer, connection)
         self._reports = GatewayReports(self._election_state, credentials.channel)
-        self._namespaces = NamespaceAdmin(local, connection, events, self._reports)
+        self._namespaces = NamespaceAdmin(
+            local, connection, events, self._reports, NamespaceUsageReader(identifier)
+        )
         self._drains = HostDrains(
             settings.host, local, connection, events, self._reports, discovery.running_serials, identifier
         )

@@ -15,10 +15,17 @@ from controlplane.etcd.client import EtcdClient
 from controlplane.model.cards import ClusterSnapshot, RegistryEntry
 from controlplane.model.generations import MAX_NAMES_PER_WRITE, DefaultGenerations, NamespaceRecord
 
+_TAGS = 128
 
-def random_generation() -> str:
-    """Return a generation that no namespace has had, as 32 hex digits."""
-    return secrets.token_hex(16)
+
+def random_generation(*replaced: str) -> str:
+    """Return a generation that no namespace has had, as 32 hex digits.
+
+    The low 7 bits of the first byte follow the highest such bits in `replaced`, because software cards tell
+    generations apart by these bits (docs/design/eviction.md).
+    """
+    tag = max(int(generation[:2] or "0", 16) % _TAGS for generation in replaced) + 1
+    return f"{tag % _TAGS:02x}{secrets.token_hex(15)}"
 
 
 async def write_clears(client: EtcdClient, records: Sequence[NamespaceRecord], revision: int) -> int:
@@ -39,7 +46,7 @@ async def write_clears(client: EtcdClient, records: Sequence[NamespaceRecord], r
     response = await client.txn(
         [kv.not_newer(key, revision) for key in keys],
         [_put(record) for record in records],
-        [_put(replace(record, generation=random_generation())) for record in records],
+        [_put(replace(record, generation=random_generation(record.generation))) for record in records],
     )
     return response.header.revision
 
@@ -61,7 +68,9 @@ async def prune_generations(client: EtcdClient, snapshot: ClusterSnapshot, kept:
         False if nothing was changed, because another prune or a clear of a namespace in `kept` may have
         happened since `snapshot`.
     """
-    defaults = DefaultGenerations(snapshot.etcd_cluster_id, random_generation(), kept)
+    table = snapshot.generations
+    generation = random_generation(table.default, *table.namespaces.values())
+    defaults = DefaultGenerations(snapshot.etcd_cluster_id, generation, kept)
     not_cleared = [kv.not_newer(schema.namespace_key(name), snapshot.revision) for name in kept]
     if len(kept) > MAX_NAMES_PER_WRITE:
         not_cleared = [kv.prefix_not_newer(schema.NAMESPACES_PREFIX, snapshot.revision)]

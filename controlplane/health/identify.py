@@ -17,7 +17,7 @@ from controlplane.base.resolver import ResolveError, resolve
 from controlplane.base.text import printable
 from controlplane.model.nvme import CardPath
 
-MAX_OUTPUT_BYTES = 64 << 10
+MAX_OUTPUT_BYTES = 512 << 10
 # Allowance for process startup, on top of akv-nvme's own timeouts for Identify and for the SMART log.
 START_SECONDS = 5.0
 _MAX_UINT64 = 2**64 - 1
@@ -54,6 +54,23 @@ class DriveWrites:
 
 
 @dataclass(frozen=True, slots=True)
+class StoredNamespace:
+    """A namespace of the cache that has blocks on a software card.
+
+    Attributes:
+        id: The `namespace_id` of its name.
+        name: The name as far as gateways have sent it since the card started.
+        live_bytes: The space of the blocks that clients can reach.
+        retired_bytes: The space of the blocks that a clear or a change of the secret has made unreachable.
+    """
+
+    id: int
+    name: str
+    live_bytes: NonNegativeInt
+    retired_bytes: NonNegativeInt
+
+
+@dataclass(frozen=True, slots=True)
 class SubsystemIdentity:
     """Identify data of an NVMe subsystem. `namespaces` holds sorted UUIDs or NGUIDs."""
 
@@ -66,13 +83,15 @@ class SubsystemIdentity:
     used_bytes: int = field(default=0, compare=False)
     eviction: Eviction | None = field(default=None, compare=False)
     writes: DriveWrites | None = field(default=None, compare=False)
+    cache_namespaces: tuple[StoredNamespace, ...] | None = field(default=None, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
 class CardIdentifier:
     """Runner for `akv-nvme`. `timeout` is in seconds per call.
 
-    If `dhchap_secret_file` is set, the card must authenticate itself and use TLS as with a gateway.
+    If `dhchap_secret_file` is set, the card must authenticate itself and use TLS as with a gateway. With
+    `lists_cache_namespaces`, the identity of a software card includes `cache_namespaces`.
     """
 
     command: Sequence[str] = ("akv-nvme",)
@@ -80,6 +99,7 @@ class CardIdentifier:
     dhchap_secret_file: Path | None = None
     dhchap_ctrl_secret_file: Path | None = None
     allow_plain_tcp: bool = False
+    lists_cache_namespaces: bool = False
 
     async def identify(self, path: CardPath, nqn: str) -> SubsystemIdentity:
         """Identify the subsystem `nqn` at one address.
@@ -102,6 +122,8 @@ class CardIdentifier:
             arguments.append("--insecure-skip-verify")
         if self.allow_plain_tcp:
             arguments.append("--allow-plain-tcp")
+        if self.lists_cache_namespaces:
+            arguments.append("--cache-namespaces")
         try:
             command = [resolve_command(self.command[0]), *self.command[1:], *arguments]
             result = await run_bounded(command, 2 * self.timeout + START_SECONDS, MAX_OUTPUT_BYTES)
@@ -175,6 +197,7 @@ class _Subsystem(BaseModel):
     multi_controller: bool
     namespaces: list[_Namespace]
     smart_written_bytes: int | None = None
+    cache_namespaces: tuple[StoredNamespace, ...] | None = None
 
 
 def parse_identity(output: bytes) -> SubsystemIdentity:
@@ -198,4 +221,5 @@ def parse_identity(output: bytes) -> SubsystemIdentity:
         used_bytes=min(sum(each.used_bytes for each in namespaces), _MAX_UINT64),
         eviction=next((each.eviction.eviction() for each in namespaces if each.eviction), None),
         writes=next((each.wear.writes() for each in namespaces if each.wear), smart),
+        cache_namespaces=subsystem.cache_namespaces,
     )

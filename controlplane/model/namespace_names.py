@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from hashlib import blake2b
 from typing import NamedTuple
 
 MAX_NAME_BYTES = 128
@@ -40,6 +41,11 @@ class ClearTable:
     clears: Mapping[str, Clear]
     own: frozenset[str] = frozenset()
     lost: bool = False
+
+
+def namespace_id(name: str) -> int:
+    """Return the number by which envelopes and software cards identify a namespace."""
+    return int.from_bytes(blake2b(b"akv-ns-1\0" + name.encode(), digest_size=16).digest()[:4], "little")
 
 
 def is_namespace_name(name: str) -> bool:

@@ -16,6 +16,8 @@ from akv.v1 import cluster_pb2 as pb
 from controlplane.base.request_errors import Unavailable
 from controlplane.base.rpc import Call, Method, Service
 from controlplane.base.unix_sockets import unix_target
+from controlplane.health.identify import CardIdentifier
+from controlplane.health.namespace_usage import NamespaceUsageReader
 from controlplane.server.components import Server
 from controlplane.server.gateway import Gateway
 from controlplane.server.health.alarms import list_alarms
@@ -32,6 +34,11 @@ class _Handlers:
     def __init__(self, server: Server, gateway: Gateway) -> None:
         self._server = server
         self._gateway = gateway
+        self._namespace_usage = NamespaceUsageReader(
+            CardIdentifier(
+                dhchap_secret_file=server.mode.secret_file, allow_plain_tcp=gateway.config.allow_plain_tcp
+            )
+        )
         self.host = socket.gethostname()
 
     async def get_traffic(self, _call: Call) -> cache_pb2.GetTrafficResponse:
@@ -41,8 +48,12 @@ class _Handlers:
         return traffic
 
     async def list_namespaces(self, _call: Call) -> cache_pb2.ListNamespacesResponse:
-        namespaces = await list_namespaces(self._gateway, self._server.discovery)
-        return cache_pb2.ListNamespacesResponse(namespaces=namespaces.values())
+        cards = {card.serial: (card.spec.nqn, card.addresses) for card in self._server.cards}
+        for peer in self._server.discovery.peers if self._server.discovery else ():
+            cards |= {card.serial: (card.nqn, sorted(card.paths)) for card in peer.cards}
+        usage = await self._namespace_usage.read(cards)
+        namespaces = await list_namespaces(self._gateway, self._server.discovery, usage.names)
+        return usage.describe(namespaces.values())
 
     async def clear_namespace(self, call: Call) -> cache_pb2.ClearNamespaceResponse:
         if self._server.options.has_later_files:

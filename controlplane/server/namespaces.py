@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterable
 from pathlib import Path
 
 import akv_client
@@ -23,8 +24,10 @@ _CLEAR_SECONDS = 30.0
 _POLL_SECONDS = 0.5
 
 
-async def list_namespaces(gateway: Gateway, discovery: Discovery | None) -> dict[str, pb.CacheNamespace]:
-    """Return the namespaces that have a client or were cleared, by name.
+async def list_namespaces(
+    gateway: Gateway, discovery: Discovery | None, stored: Iterable[str] = ()
+) -> dict[str, pb.CacheNamespace]:
+    """Return the namespaces that have a client, were cleared or are in `stored`, by name.
 
     Raises:
         Unavailable: The dataplane does not answer.
@@ -39,8 +42,11 @@ async def list_namespaces(gateway: Gateway, discovery: Discovery | None) -> dict
     in_use = {state.name: state.generation for state in status.namespace_states}
     for name, generation in in_use.items():
         namespaces.setdefault(name, pb.CacheNamespace(name=name, generation=generation))
+    for name in stored:
+        namespaces.setdefault(name, pb.CacheNamespace(name=name))
     for name, namespace in namespaces.items():
         namespace.gateways = int(name in in_use)
+        namespace.gateways_behind = 0
         if discovery is not None and name in clears:
             namespace.gateways_behind = len(discovery.peers_behind(name, clears[name]))
     return dict(sorted(namespaces.items()))

@@ -87,6 +87,16 @@ StoreStats MemoryStore::stats() const noexcept {
           .eviction_age = policy_.eviction_age()};
 }
 
+std::vector<NamespaceUsage> MemoryStore::usage() const {
+  const std::lock_guard lock(mutex_);
+  return policy_.usage();
+}
+
+void MemoryStore::set_live_tag(std::uint32_t namespace_id, std::uint8_t tag) {
+  const std::lock_guard lock(mutex_);
+  policy_.set_live_tag(namespace_id, tag, std::chrono::steady_clock::now());
+}
+
 MemoryStore::Entries::node_type MemoryStore::extract(Entries::iterator entry) {
   bytes_ -= entry->second.value.size;
   return entries_.extract(entry);

@@ -51,6 +51,16 @@ StoreStats RecordIndex::stats() const noexcept {
           .eviction_age = policy_.eviction_age()};
 }
 
+std::vector<NamespaceUsage> RecordIndex::usage() const {
+  const std::lock_guard lock(mutex_);
+  return policy_.usage();
+}
+
+void RecordIndex::set_live_tag(std::uint32_t namespace_id, std::uint8_t tag) {
+  const std::lock_guard lock(mutex_);
+  policy_.set_live_tag(namespace_id, tag, std::chrono::steady_clock::now());
+}
+
 std::optional<Location> RecordIndex::locate(const nvme::KvKey& key) const {
   const std::lock_guard lock(mutex_);
   const auto* const entry = keys_.find(key);

@@ -25,11 +25,13 @@ class RecordIndex {
   RecordIndex(const Superblock& layout, std::uint64_t max_keys, std::chrono::seconds share_timeout,
               SegmentManager& segments);
 
-  // These four methods behave like the Store methods of the same names.
+  // These six methods behave like the Store methods of the same names.
   [[nodiscard]] std::optional<std::uint32_t> find(const nvme::KvKey& key) const;
   [[nodiscard]] bool touch(const nvme::KvKey& key, EvictionPolicy::Use use);
   void walk(const nvme::KvKey& start, const std::function<bool(const nvme::KvKey&)>& visit) const;
   [[nodiscard]] StoreStats stats() const noexcept;
+  [[nodiscard]] std::vector<NamespaceUsage> usage() const;
+  void set_live_tag(std::uint32_t namespace_id, std::uint8_t tag);
 
   // Returns the location of the key's record. Unlike find(), this also finds an evicted record that is still
   // in the log.

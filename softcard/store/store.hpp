@@ -5,6 +5,7 @@
 #include <functional>
 #include <optional>
 #include <string_view>
+#include <vector>
 
 #include "base/bytes.hpp"
 #include "eviction/eviction_policy.hpp"
@@ -57,8 +58,8 @@ struct StoreStats {
 }
 
 // Calls may block on a drive, so a reactor uses AsyncStore. get() is thread-safe, as are the methods that
-// need no I/O: allocate(), lender(), find(), touch(), walk(), stats() and max_value_bytes(). An
-// implementation may require that only one thread calls put(), remove() and flush().
+// need no I/O: allocate(), lender(), find(), touch(), walk(), stats(), usage(), set_live_tag() and
+// max_value_bytes(). An implementation may require that only one thread calls put(), remove() and flush().
 class Store {
  public:
   Store() = default;
@@ -89,6 +90,9 @@ class Store {
   // Visits keys >= `start` in bytewise order until `visit` returns false. `visit` must not use the store.
   virtual void walk(const nvme::KvKey& start, const std::function<bool(const nvme::KvKey&)>& visit) const = 0;
   [[nodiscard]] virtual StoreStats stats() const noexcept = 0;
+  // These two methods behave like the EvictionPolicy methods of the same names.
+  [[nodiscard]] virtual std::vector<NamespaceUsage> usage() const = 0;
+  virtual void set_live_tag(std::uint32_t namespace_id, std::uint8_t tag) = 0;
   // Makes all writes durable. Throws std::system_error on failure.
   virtual void flush() = 0;
 };

@@ -45,6 +45,12 @@ void check_host_release(Connection& connection, const Request& request) {
   reject(connection, request, nvme::kInvalidField);
 }
 
+void apply_namespace_notice(Connection& connection, const Request& request) {
+  if (!connection.target().cache_namespaces().apply(nvme::parse_set_namespace(request.sqe)))
+    return reject(connection, request, nvme::kInvalidField);
+  connection.respond(request.sqe.cid, nvme::kSuccess);
+}
+
 void set_features(Connection& connection, const Request& request) {
   const auto& sqe = request.sqe;
   auto& controller = *connection.controller();
@@ -54,6 +60,8 @@ void set_features(Connection& connection, const Request& request) {
       return set_queue_count(connection, request);
     case Feature::host_release:
       return check_host_release(connection, request);
+    case Feature::cache_namespace:
+      return apply_namespace_notice(connection, request);
     case Feature::async_event_configuration:
       controller.async_event_config = sqe.cdw11;
       return connection.respond(sqe.cid, nvme::kSuccess);
@@ -83,6 +91,7 @@ void get_features(Connection& connection, const Request& request) {
     case Feature::io_command_set_profile:
       return connection.respond(sqe.cid, nvme::kSuccess, 0);
     case Feature::host_release:
+    case Feature::cache_namespace:
       break;
   }
   reject(connection, request, nvme::kInvalidField);
@@ -148,14 +157,15 @@ nvme::SmartLog describe_health(const Target& target) {
 }
 
 // Get Log Page (5.16). The logs Error Information, SMART / Health and Firmware Slot always show a healthy
-// card. The only other log is Commands Supported and Effects.
+// card. The other logs are Commands Supported and Effects, and NamespaceLog.
 void get_log_page(Connection& connection, const Request& request) {
   const auto& sqe = request.sqe;
   const auto page = sqe.cdw10 & 0xFFU;
   const std::uint64_t dwords = (std::uint64_t{sqe.cdw11 & 0xFFFFU} << 16U | sqe.cdw10 >> 16U) + 1;
-  if (page < 1 || (page > 3 && page != kCommandsLog))
+  const bool lists_namespaces = page == nvme::NamespaceLog::kPage;
+  if (page < 1 || (page > 3 && page != kCommandsLog && !lists_namespaces))
     return reject(connection, request, nvme::kInvalidLogPage);
-  if (dwords * 4 > kMaxLogBytes || sqe.cdw12 != 0 || sqe.cdw13 != 0) {
+  if (dwords * 4 > kMaxLogBytes || (sqe.cdw12 != 0 && !lists_namespaces) || sqe.cdw13 != 0) {
     return reject(connection, request, nvme::kInvalidField);
   }
   const auto bytes = static_cast<std::size_t>(dwords * 4);
@@ -168,6 +178,8 @@ void get_log_page(Connection& connection, const Request& request) {
     nvme::write_wire({data.get(), sizeof(nvme::SmartLog)}, describe_health(connection.target()));
   if (page == 3) data[0] = std::byte{1};  // Firmware Slot log: firmware slot 1 is active
   if (page == kCommandsLog) describe_commands(data.get());
+  if (lists_namespaces)
+    nvme::write_wire({data.get(), kMaxLogBytes}, connection.target().cache_namespaces().list(sqe.cdw12));
   const std::span<const std::byte> view(data.get(), bytes);
   connection.respond_data(sqe.cid, {.owner = std::move(data), .bytes = view});
 }

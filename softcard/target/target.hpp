@@ -20,6 +20,7 @@
 #include "softcard/common/buffer_budget.hpp"
 #include "softcard/common/faults.hpp"
 #include "softcard/store/store.hpp"
+#include "softcard/target/cache_namespaces.hpp"
 #include "softcard/target/config.hpp"
 #include "softcard/target/connection.hpp"
 #include "softcard/target/controller.hpp"
@@ -73,6 +74,9 @@ class Target {
   // and has no signature.
   [[nodiscard]] nvme::LocalOffer local_offer(const Connection& admin) const noexcept;
 
+  // Only for the main thread.
+  [[nodiscard]] CacheNamespaces& cache_namespaces() noexcept { return cache_namespaces_; }
+
   // Returns null if no controller ID is free.
   [[nodiscard]] std::shared_ptr<Controller> create_controller(const nvme::ConnectData& host,
                                                               Connection& admin);
@@ -111,6 +115,7 @@ class Target {
   const CardConfig& config_;
   Store& store_;
   FaultInjector& faults_;
+  CacheNamespaces cache_namespaces_{store_};
   TimePoint started_{monotonic_now()};
   std::uint8_t mdts_{0};
   std::uint64_t accepted_{0};  // connections accepted

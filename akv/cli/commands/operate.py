@@ -90,7 +90,7 @@ def list_namespaces(
     watch: WatchFlag = False,
     every: WatchEvery = 2.0,
 ) -> None:
-    """List the namespaces that have a client or were cleared."""
+    """List the namespaces that have blocks or a client, or were cleared."""
     with _session(context, directory, timeout, as_json=as_json):
         namespaces.list_namespaces(context, watch, every)
 

@@ -18,6 +18,7 @@ from controlplane.cluster.membership.local import LocalMember
 from controlplane.etcd import cache_records
 from controlplane.etcd.election import ElectionState
 from controlplane.etcd.errors import StoreError
+from controlplane.health.namespace_usage import NamespaceUsageReader
 from controlplane.model.cards import ClusterSnapshot
 from controlplane.model.generations import (
     MAX_NAMES_PER_WRITE,
@@ -39,31 +40,40 @@ class NamespaceAdmin:
     """Changes the generations in etcd. Methods raise RequestError or StoreError on failure."""
 
     def __init__(
-        self, local: LocalMember, connection: EtcdConnection, events: EventSink, reports: GatewayReports
+        self,
+        local: LocalMember,
+        connection: EtcdConnection,
+        events: EventSink,
+        reports: GatewayReports,
+        cards: NamespaceUsageReader,
     ) -> None:
         self._local = local
         self._connection = connection
         self._events = events
         self._reports = reports
+        self._cards = cards
         self._limiter = LogRateLimiter(burst=10)
         self._verified_term = 0
 
     async def list_all(self) -> pb.ListNamespacesResponse:
-        """Return the namespaces that have a client, or a generation other than the cluster's default."""
+        """Return the namespaces that have blocks, a client, or a generation other than the default."""
         snapshot, reports = await self._snapshot(), await self._reports.summary()
         table, records = snapshot.generations, {record.name: record for record in snapshot.namespaces}
-        return pb.ListNamespacesResponse(
-            namespaces=[
-                _message(records.get(name) or NamespaceRecord(name, table.of(name)), reports)
-                for name in sorted({*reports.namespaces, *table.namespaces})
-            ],
-            gateways_unknown=not reports.complete,
+        usage = await self._cards.read(
+            {card.xdp_serial: (card.nqn, card.paths) for card in snapshot.enabled_cards}
         )
+        response = usage.describe(
+            _message(records.get(name) or NamespaceRecord(name, table.of(name)), reports)
+            for name in sorted({*reports.namespaces, *table.namespaces, *usage.names})
+        )
+        response.gateways_unknown = not reports.complete
+        return response
 
     async def clear(self, name: str) -> pb.ClearNamespaceResponse:
         """Clear a namespace on behalf of an administrator. The quota of `record_clears` does not apply."""
-        record = NamespaceRecord(_checked(name), cache_records.random_generation(), time.time())
-        await self._snapshot()  # Refuses an etcd that belongs to another cluster.
+        name = _checked(name)
+        replaced = (await self._snapshot()).generations.of(name)
+        record = NamespaceRecord(name, cache_records.random_generation(replaced), time.time())
         reports = await self._reports.summary()
         await cache_records.write_clear(self._connection.request_client, record)
         self._events.record("namespace", name, "was cleared by an administrator")

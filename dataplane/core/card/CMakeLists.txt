@@ -1,7 +1,8 @@
 add_library(akv_card STATIC blocking_queue.cpp bring_up.cpp card_health.cpp card_queue.cpp
             card_status.cpp circuit_breaker.cpp congestion.cpp controller.cpp dispatcher.cpp io_probe.cpp
             io_queue.cpp kv_command.cpp link_monitor.cpp nvme_card.cpp nvme_card_set.cpp nvme_path.cpp
-            outcome_recorder.cpp path_monitor.cpp path_policy.cpp local_path.cpp staging.cpp)
+            outcome_recorder.cpp path_monitor.cpp path_policy.cpp local_path.cpp namespace_notices.cpp
+            staging.cpp)
 target_link_libraries(akv_card PUBLIC akv_transport)
 
 add_executable(akv-nvme nvme_main.cpp)

@@ -17,6 +17,7 @@
 #include "base/reactor.hpp"
 #include "card/card_metrics.hpp"
 #include "card/io.hpp"
+#include "card/namespace_notices.hpp"
 #include "nvme/local_io.hpp"
 #include "transport/queue_pair.hpp"
 
@@ -182,6 +183,9 @@ class CardSet {
   // Returns all zeros for an unknown card.
   [[nodiscard]] virtual CardCondition condition(std::size_t worker, std::string_view serial) noexcept = 0;
 
+  // Sends the new NvmeCardConfig::notices to the connected software cards. Does not block.
+  virtual void send_notices() {}
+
   // Returns one snapshot per card, sorted by serial.
   [[nodiscard]] virtual std::vector<CardSnapshot> status() const = 0;
 
@@ -244,6 +248,7 @@ struct NvmeCardConfig {
   SharedSecret dhchap_secret;
   std::string dhchap_ctrl_secret;
   bool allow_plain_tcp{false};
+  std::shared_ptr<const NamespaceNotices> notices{std::make_shared<NamespaceNotices>()};
   int fence{-1};  // write end of the fence pipe (see DriveReader); -1 disables local reads and writes
 };
 

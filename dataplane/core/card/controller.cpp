@@ -16,11 +16,20 @@
 namespace akv::card {
 namespace {
 
-enum Tag : std::uint32_t { kBringUp, kKeepAlive, kAsyncEvent, kControllerStatus, kLogPage, kUsage, kAbort };
+enum Tag : std::uint32_t {
+  kBringUp,
+  kKeepAlive,
+  kAsyncEvent,
+  kControllerStatus,
+  kLogPage,
+  kUsage,
+  kAbort,
+  kNotice
+};
 
 constexpr std::uint32_t kMaxAborts = 16;
 constexpr std::uint32_t kMaxKeepAlives = 6;
-static_assert(kMaxAborts + kMaxKeepAlives + 4 < kAdminDepth);
+static_assert(kMaxAborts + kMaxKeepAlives + 5 < kAdminDepth);
 // A Keep Alive that takes this much longer than the shortest round trip counts as delayed by queueing.
 constexpr std::chrono::milliseconds kQueuedKeepAlive{5};
 // Backoff resets only after this much uptime, so a flapping card is retried less and less often.
@@ -75,7 +84,8 @@ void Controller::connect() {
   queues_requested_ = queues_completed_ = 0;
   connected_mask_ = 0;
   queue_connect_fault_ = CardFault::none;
-  csts_pending_ = usage_pending_ = false;
+  csts_pending_ = usage_pending_ = notice_pending_ = false;
+  last_notice_ = 0;  // The card may have restarted.
   aborts_outstanding_ = 0;
   keep_alives_outstanding_ = 0;
   path_.status.count_attempt();
@@ -112,7 +122,7 @@ void Controller::connect() {
 void Controller::send(const transport::Command& command, std::uint32_t tag) {
   if (tag == kBringUp) bring_up_sent_ = monotonic_now();
   // The admin queue cannot be full. It holds at most kMaxKeepAlives Keep Alives, kMaxAborts Aborts, and one
-  // each of Property Get, Asynchronous Event Request, Get Log Page and Identify.
+  // each of Property Get, Asynchronous Event Request, Get Log Page, Set Features and Identify.
   [[maybe_unused]] const bool accepted = admin_->submit(command, tag);
 }
 
@@ -139,6 +149,9 @@ void Controller::on_response(std::uint32_t tag, const transport::Response& respo
     case kAbort:  // the aborted command's own completion carries the outcome
       --aborts_outstanding_;
       return;
+    case kNotice:  // a card of an earlier release refuses each notice, which does no harm
+      notice_pending_ = false;
+      return send_notices();
   }
 }
 
@@ -246,6 +259,16 @@ void Controller::go_live() {
         std::to_string(connected) + " I/O queues for " + std::to_string(card_.workers.size()) + " workers";
   }
   path_.status.set_live(explain(queue_connect_fault_, detail));
+  send_notices();
+}
+
+void Controller::send_notices() {
+  if (phase_ != Phase::live || notice_pending_ || !card_.is_software.load()) return;
+  const auto notice = config_.notices->next(last_notice_);
+  if (!notice) return;
+  notice_pending_ = true;
+  send({.sqe = nvme::make_set_namespace(*notice)}, kNotice);
+  admin_->flush();
 }
 
 void Controller::check_link() {
@@ -302,6 +325,7 @@ void Controller::keep_alive_tick(TimePoint due) {
     send({.sqe = nvme::make_async_event_request()}, kAsyncEvent);
   }
   admin_->flush();
+  send_notices();
 }
 
 // Reads the controller's status (CSTS) to detect a fatal error. Keep Alive is not enough, because a

@@ -47,6 +47,9 @@ class Controller final : private transport::QueuePairListener {
   // another path of the card has answered.
   void expect_answer_within(std::chrono::nanoseconds patience);
 
+  // Sends a software card the NamespaceNotices that this connection has not sent yet, one at a time.
+  void send_notices();
+
   // Sends Abort for a timed-out command, unless the Abort Command Limit is reached.
   void abort(std::size_t worker, std::uint64_t attempt, std::uint16_t cid);
   // Notifications from a worker's I/O queue.
@@ -118,6 +121,8 @@ class Controller final : private transport::QueuePairListener {
   std::optional<TimePoint> keep_alive_sent_;
   bool csts_pending_{false};
   bool usage_pending_{false};
+  bool notice_pending_{false};
+  std::uint64_t last_notice_{0};
   bool aer_due_{false};
   std::uint32_t keep_alives_outstanding_{0};
   std::uint32_t aborts_outstanding_{0};

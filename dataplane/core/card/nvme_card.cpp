@@ -108,6 +108,11 @@ void NvmeCard::retry_now() {
   schedule_probes();
 }
 
+void NvmeCard::send_notices() {
+  for (const auto& path : paths_)
+    path->controller->send_notices();
+}
+
 void NvmeCard::stop() {
   stopping_ = true;
   if (paths_.empty() && closing_paths_.empty()) return on_stopped_();

@@ -52,6 +52,7 @@ class NvmeCard : public std::enable_shared_from_this<NvmeCard> {
   void set_paths(const std::vector<CardPath>& listed);
   // Skips the backoff before the next reconnect and before the next I/O probe.
   void retry_now();
+  void send_notices();
   // Closes all of the card's sockets asynchronously, then calls on_stopped.
   void stop();
   // Closes and reconnects all live paths. Used when the card itself is at fault, and not one path.

@@ -96,6 +96,13 @@ class NvmeCardSet final : public CardSet {
       log_event(Level::error, "card_set_stop_incomplete", {{"remedy", "stop the set before its workers"}});
   }
 
+  // If a worker's mailbox is full, the notices follow with the next Keep Alive.
+  void send_notices() override {
+    const std::lock_guard lock(mutex_);
+    for (const auto& [serial, member] : cards_)
+      static_cast<void>(workers_[member.card->owner]->post([card = member.card] { card->send_notices(); }));
+  }
+
   void apply(const std::vector<CardSpec>& cards) override {
     std::map<std::string, CardSpec> desired;
     for (const CardSpec& card : cards)

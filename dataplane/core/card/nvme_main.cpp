@@ -1,15 +1,19 @@
 // akv-nvme: prints the Identify data of an NVMe-oF subsystem, and creates authentication secrets.
 #include <CLI/CLI.hpp>
+#include <algorithm>
 #include <array>
 #include <cstdio>
 #include <exception>
 #include <fstream>
 #include <iostream>
 #include <nlohmann/json.hpp>
+#include <optional>
 #include <string>
+#include <vector>
 
 #include "base/release.hpp"
 #include "card/blocking_queue.hpp"
+#include "nvme/cache_namespaces.hpp"
 #include "nvme/connect.hpp"
 #include "nvme/dhchap_crypto.hpp"
 #include "nvme/smart_log.hpp"
@@ -36,6 +40,7 @@ struct Arguments {
   bool insecure_skip_verify{false};
   bool allow_plain_tcp{false};
   std::uint32_t timeout_ms{3000};
+  bool cache_namespaces{false};
   bool json{false};
 };
 
@@ -64,9 +69,12 @@ akv::card::Identity to_identity(const Arguments& arguments) {
   return {.host_nqn = host, .host_id = id, .subsystem_nqn = arguments.nqn};
 }
 
+using CacheNamespaces = std::vector<akv::nvme::NamespaceLog::Entry>;
+
 struct Subsystem {
   akv::card::SubsystemInfo info;
   std::uint64_t smart_written_bytes{0};  // 0 if not reported
+  std::optional<CacheNamespaces> cache_namespaces{};
 };
 
 // Returns the bytes written according to the SMART log, or 0 on any failure, so that a card without a working
@@ -84,6 +92,30 @@ std::uint64_t read_smart_written_bytes(akv::card::BlockingQueue& admin) {
     return 0;
   }
   return log.data_units_written * SmartLog::kDataUnitBytes;
+}
+
+// Returns nullopt for a software card of an earlier release, and for a card whose list does not end.
+std::optional<CacheNamespaces> read_cache_namespaces(akv::card::BlockingQueue& admin) {
+  constexpr int max_pages = 16;
+  akv::nvme::NamespaceLog log;
+  const iovec vector{&log, sizeof log};
+  CacheNamespaces found;
+  for (int page = 0; page < max_pages; ++page) {
+    auto sqe = akv::nvme::make_get_log_page(akv::nvme::NamespaceLog::kPage, sizeof log);
+    sqe.cdw12 = log.next_id;
+    try {
+      admin.call({.sqe = sqe,
+                  .direction = akv::transport::Direction::controller_to_host,
+                  .data = std::span(&vector, 1)},
+                 "Get Log Page");
+    } catch (const akv::card::Refused&) {
+      break;
+    }
+    const auto entries = std::span(log.entries).first(std::min<std::size_t>(log.count, log.entries.size()));
+    found.insert(found.end(), entries.begin(), entries.end());
+    if (log.next_id == 0) return found;
+  }
+  return std::nullopt;
 }
 
 std::string read_secret(const std::string& file) {
@@ -106,7 +138,10 @@ Subsystem identify_subsystem(const Arguments& arguments) {
                                            .depth = akv::card::kAdminDepth,
                                            .authentication = authentication});
   admin.initialize(bring_up);
-  return {.info = bring_up.subsystem(), .smart_written_bytes = read_smart_written_bytes(admin)};
+  Subsystem subsystem{.info = bring_up.subsystem(), .smart_written_bytes = read_smart_written_bytes(admin)};
+  if (arguments.cache_namespaces && subsystem.info.model == akv::nvme::kSoftwareCardModel)
+    subsystem.cache_namespaces = read_cache_namespaces(admin);
+  return subsystem;
 }
 
 std::string hex(const std::array<std::uint8_t, 16>& bytes) {
@@ -140,6 +175,22 @@ Json to_json(const akv::nvme::WearReport& report) {
           {"uptime_ms", report.uptime_ms}};
 }
 
+Json to_json(const CacheNamespaces& namespaces) {
+  Json all = Json::array();
+  for (const auto& entry : namespaces) {
+    all.push_back({{"id", entry.id},
+                   {"name", std::string(entry.name.begin(), std::ranges::find(entry.name, '\0'))},
+                   {"live_bytes", entry.live_bytes},
+                   {"retired_bytes", entry.retired_bytes}});
+  }
+  return all;
+}
+
+// A namespace's name may be incomplete, and so end in the middle of a UTF-8 sequence.
+std::string dump(const Json& value) {
+  return value.dump(-1, ' ', false, Json::error_handler_t::replace);
+}
+
 Json to_json(const Subsystem& subsystem) {
   const auto& info = subsystem.info;
   Json namespaces = Json::array();
@@ -154,23 +205,25 @@ Json to_json(const Subsystem& subsystem) {
                           {"uuid", ids.uuid ? Json(akv::nvme::format_uuid(*ids.uuid)) : Json()},
                           {"nguid", ids.nguid ? Json(hex(*ids.nguid)) : Json()}});
   }
-  return {{"serial", info.serial},
-          {"nqn", info.nqn},
-          {"model", info.model},
-          {"firmware", info.firmware},
-          {"multi_controller", info.multi_controller},
-          {"smart_written_bytes", subsystem.smart_written_bytes},
-          {"namespaces", namespaces}};
+  Json output{{"serial", info.serial},
+              {"nqn", info.nqn},
+              {"model", info.model},
+              {"firmware", info.firmware},
+              {"multi_controller", info.multi_controller},
+              {"smart_written_bytes", subsystem.smart_written_bytes},
+              {"namespaces", namespaces}};
+  if (subsystem.cache_namespaces) output["cache_namespaces"] = to_json(*subsystem.cache_namespaces);
+  return output;
 }
 
 void print(const Subsystem& subsystem, bool json) {
   const Json output = to_json(subsystem);
   if (json) {
-    std::cout << output.dump() << "\n";
+    std::cout << dump(output) << "\n";
     return;
   }
   for (const auto& [key, value] : output.items()) {
-    std::cout << key << ": " << (value.is_string() ? value.get<std::string>() : value.dump()) << "\n";
+    std::cout << key << ": " << (value.is_string() ? value.get<std::string>() : dump(value)) << "\n";
   }
 }
 
@@ -191,6 +244,8 @@ void add_identify_command(CLI::App& app, Arguments& arguments) {
   identify.add_option("--timeout-ms", arguments.timeout_ms, "Overall timeout in milliseconds")
       ->check(CLI::Range(10, 60000))
       ->capture_default_str();
+  identify.add_flag("--cache-namespaces", arguments.cache_namespaces,
+                    "Also list the bytes of each namespace of the cache on a software card");
   identify.add_flag("--json", arguments.json, "Print JSON");
   auto* const secret = identify.add_option(
       "--dhchap-secret-file", arguments.dhchap_secret_file,

@@ -18,6 +18,9 @@ constexpr std::uint64_t kOrphanGraceDivisor = 16;
 // the previous block, which the gateway stores after that block's other fragments. The parent can therefore
 // be late by as many bytes as the gateway keeps in flight.
 constexpr std::uint64_t kFragmentGraceBytes = std::uint64_t{34} << 20U;
+// Requests that were in flight during a clear, and gateways that learn of the clear late, still use the old
+// generation for this long. A later use shows that the generation was retired by mistake.
+constexpr std::chrono::minutes kRetirementGrace{1};
 constexpr int kMaxWalkDepth = 1 << 16;
 // Estimated size of a std::set node, including malloc overhead.
 constexpr std::uint64_t kQueueEntryBytes = 64;
@@ -49,7 +52,8 @@ EvictionPolicy::Handle EvictionPolicy::insert(const nvme::KvKey& key, const Line
   const bool tracked = namespaces_.size() < kMaxNamespaces || namespaces_.contains(lineage.namespace_id);
   const std::uint32_t namespace_id = tracked ? lineage.namespace_id : 0;
   Namespace& space = namespaces_[namespace_id];
-  space.last_use = now;
+  record_use(space, lineage.generation_tag(), now);
+  space.generations[lineage.generation_tag()].bytes += bytes;
   space.bytes += bytes;
   bytes_ += bytes;
   ++size_;
@@ -64,6 +68,7 @@ EvictionPolicy::Handle EvictionPolicy::insert(const nvme::KvKey& key, const Line
   node.key = key;
   node.placeholder = false;
   node.bytes = bytes;
+  node.generation_tag = lineage.generation_tag();
   node.trailing = lineage.trailing();
   node.later_fragment = lineage.later_segment != 0;
   // Advance the clock before and after the stamp, so that an insertion never ties with another use.
@@ -95,7 +100,7 @@ void EvictionPolicy::prefetch(std::span<const nvme::KvKey> keys) {
 
 void EvictionPolicy::touch(Handle handle, Use use, Time now) noexcept {
   Node& node = nodes_[handle];
-  namespaces_[node.namespace_id].last_use = now;
+  record_use(namespaces_[node.namespace_id], node.generation_tag, now);
   // A lookup does not count as a use of a trailing value. An engine looks up all sliding-window blocks and
   // recurrent states of a dialog, but needs only the values that it then reads.
   if (node.trailing && use == Use::lookup) return;
@@ -114,21 +119,68 @@ void EvictionPolicy::touch(Handle handle, Use use, Time now) noexcept {
 }
 
 nvme::KvKey EvictionPolicy::evict(Time now) noexcept {
-  const Handle victim = choose_victim(now);
+  const Handle retired = oldest_retired_leaf();
+  const Handle victim = retired != kNone ? retired : choose_victim(now);
   const Node& node = nodes_[victim];
   const nvme::KvKey key = node.key;
-  age_meter_.record_eviction(position(node.last_use, node.tie_break), node.bytes, now);
+  // The age of a retired value does not show whether the card is too small.
+  if (retired == kNone) age_meter_.record_eviction(position(node.last_use, node.tie_break), node.bytes, now);
   // A victim has children only if its own parent is absent. The children are then useless too, so
   // `missing_since` of 0 lets them be evicted without a grace period.
   remove(victim, /*missing_since=*/0);
   return key;
 }
 
+void EvictionPolicy::set_live_tag(std::uint32_t namespace_id, std::uint8_t tag, Time now) noexcept {
+  const auto space = namespaces_.find(namespace_id);
+  if (space == namespaces_.end()) return;
+  for (auto& [each, generation] : space->second.generations) {
+    if (each == tag) {
+      generation.retired_at.reset();
+    } else {
+      generation.retired_at = now;
+    }
+  }
+}
+
 std::uint64_t EvictionPolicy::memory_bytes() const noexcept {
   std::uint64_t total = nodes_.size() * sizeof(Node) + buckets_.size() * sizeof(Handle);
-  for (const auto& [id, space] : namespaces_)
-    total += sizeof space + (space.leaves.size() + space.placeholders.size()) * kQueueEntryBytes;
+  for (const auto& [id, space] : namespaces_) {
+    total += sizeof space + space.placeholders.size() * kQueueEntryBytes;
+    for (const auto& [tag, generation] : space.generations)
+      total += sizeof generation + generation.leaves.size() * kQueueEntryBytes;
+  }
   return total;
+}
+
+std::vector<NamespaceUsage> EvictionPolicy::usage() const {
+  std::vector<NamespaceUsage> all;
+  for (const auto& [id, space] : namespaces_) {
+    NamespaceUsage& usage = all.emplace_back(NamespaceUsage{.id = id});
+    for (const auto& [tag, generation] : space.generations)
+      (generation.retired_at ? usage.retired_bytes : usage.live_bytes) += generation.bytes;
+  }
+  return all;
+}
+
+EvictionPolicy::Handle EvictionPolicy::oldest_retired_leaf() const noexcept {
+  const Queue::value_type* oldest = nullptr;
+  for (const auto& [id, space] : namespaces_) {
+    for (const auto& [tag, generation] : space.generations) {
+      if (!generation.retired_at || generation.leaves.empty()) continue;
+      if (oldest == nullptr || *generation.leaves.begin() < *oldest) oldest = &*generation.leaves.begin();
+    }
+  }
+  return oldest != nullptr ? std::get<2>(*oldest) : kNone;
+}
+
+const EvictionPolicy::Queue::value_type& EvictionPolicy::oldest_leaf_of(const Namespace& space) noexcept {
+  const auto has_older_leaf = [](const auto& left, const auto& right) {
+    const Queue& leaves = left.second.leaves;
+    const Queue& others = right.second.leaves;
+    return !leaves.empty() && (others.empty() || *leaves.begin() < *others.begin());
+  };
+  return *std::ranges::min_element(space.generations, has_older_leaf)->second.leaves.begin();
 }
 
 // Returns the value to evict. Among the active namespaces, only the largest loses recently used values, so
@@ -158,14 +210,20 @@ EvictionPolicy::Candidate EvictionPolicy::candidate_of(const Namespace& space) c
     if (clock_ > since + bytes_ / kOrphanGraceDivisor)
       return {nodes_[handle].first_child, std::numeric_limits<std::uint64_t>::max()};
   }
-  const auto& [last_use, tie_break, handle] = *space.leaves.begin();
+  const auto& [last_use, tie_break, handle] = oldest_leaf_of(space);
   return {handle, clock_ - last_use};
 }
 
 EvictionPolicy::Candidate EvictionPolicy::expired_leaf_of(const Namespace& space, Time now) const noexcept {
-  const auto& [last_use, tie_break, handle] = *space.leaves.begin();
+  const auto& [last_use, tie_break, handle] = oldest_leaf_of(space);
   if (now - age_meter_.time_of(position(last_use, tie_break)) < share_timeout_) return {};
   return {handle, clock_ - last_use};
+}
+
+void EvictionPolicy::record_use(Namespace& space, std::uint8_t tag, Time now) {
+  space.last_use = now;
+  std::optional<Time>& retired_at = space.generations[tag].retired_at;
+  if (retired_at && now - *retired_at > kRetirementGrace) retired_at.reset();
 }
 
 // Records a use of `node`. Among nodes used at the same clock value, the node used last is evicted first.
@@ -179,6 +237,8 @@ void EvictionPolicy::stamp(Node& node) noexcept {
 void EvictionPolicy::remove(Handle handle, std::uint64_t missing_since) {
   Node& node = nodes_[handle];
   const auto space = namespaces_.find(node.namespace_id);
+  const auto generation = space->second.generations.find(node.generation_tag);
+  generation->second.bytes -= node.bytes;
   space->second.bytes -= node.bytes;
   bytes_ -= node.bytes;
   --size_;
@@ -191,6 +251,7 @@ void EvictionPolicy::remove(Handle handle, std::uint64_t missing_since) {
     node.last_use = missing_since;
     enqueue(handle);
   }
+  if (generation->second.bytes == 0) space->second.generations.erase(generation);
   if (space->second.bytes == 0) namespaces_.erase(space);
 }
 
@@ -257,7 +318,7 @@ bool EvictionPolicy::may_form_cycle(Handle child, Handle parent) const noexcept 
 
 EvictionPolicy::Queue& EvictionPolicy::queue_of(const Node& node) {
   Namespace& space = namespaces_[node.namespace_id];
-  return node.placeholder ? space.placeholders : space.leaves;
+  return node.placeholder ? space.placeholders : space.generations[node.generation_tag].leaves;
 }
 
 void EvictionPolicy::dequeue(Handle handle) {

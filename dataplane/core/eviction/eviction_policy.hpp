@@ -20,6 +20,15 @@ namespace akv {
 
 inline constexpr std::chrono::seconds kDefaultShareTimeout = std::chrono::hours(24);
 
+// The space that a namespace's values take, in the bytes that were passed to EvictionPolicy::insert().
+struct NamespaceUsage {
+  std::uint32_t id{0};
+  std::uint64_t live_bytes{0};
+  std::uint64_t retired_bytes{0};
+
+  bool operator==(const NamespaceUsage&) const = default;
+};
+
 // Keeps each namespace's values as a forest of prefix trees. Not thread-safe. A half-updated tree cannot be
 // used, so failure to allocate a node terminates the process.
 class EvictionPolicy {
@@ -50,12 +59,17 @@ class EvictionPolicy {
   void erase(Handle handle) noexcept { remove(handle, clock_); }
   // Removes the least valuable value and returns its key. Requires size() > 0.
   [[nodiscard]] nvme::KvKey evict(Time now) noexcept;
+  // Retires the namespace's values that have another generation tag than `tag`, so that they are evicted
+  // before all others. A retired generation is live again if it is used more than a minute later.
+  void set_live_tag(std::uint32_t namespace_id, std::uint8_t tag, Time now) noexcept;
   // Records that the values inserted so far were recovered from the drives, so their last use is unknown.
   void end_recovery() noexcept { age_meter_.set_recovered(position(clock_, tie_break_)); }
 
   [[nodiscard]] std::optional<EvictionAge> eviction_age() const noexcept { return age_meter_.age(); }
   [[nodiscard]] std::uint64_t size() const noexcept { return size_; }
   [[nodiscard]] std::uint64_t memory_bytes() const noexcept;
+  // Returns the namespaces that have values, in ascending order of their ids.
+  [[nodiscard]] std::vector<NamespaceUsage> usage() const;
 
  private:
   struct Node {
@@ -64,6 +78,7 @@ class EvictionPolicy {
     bool hashed : 1 {false};  // the node is in the hash table; false if another node has the same ShortKey
     bool trailing : 1 {false};
     bool later_fragment : 1 {false};
+    std::uint8_t generation_tag{0};
     std::uint32_t namespace_id{0};
     std::uint64_t last_use{0};  // a value of clock_
     std::uint32_t tie_break{0};
@@ -79,10 +94,17 @@ class EvictionPolicy {
   static_assert(sizeof(Node) == 64);
 
   using Queue = std::set<std::tuple<std::uint64_t, std::uint32_t, Handle>>;  // last_use, tie_break, node
+  // The values of a namespace that have the same generation tag. A value that was stored without a tag can
+  // have children with one, so a generation may have no leaves.
+  struct Generation {
+    std::uint64_t bytes{0};
+    std::optional<Time> retired_at;
+    Queue leaves;
+  };
   struct Namespace {
     std::uint64_t bytes{0};
     Time last_use{};
-    Queue leaves;
+    std::map<std::uint8_t, Generation> generations;  // by tag; only generations that have values
     Queue placeholders;
   };
   struct Candidate {
@@ -96,11 +118,15 @@ class EvictionPolicy {
                                                            std::uint32_t tie_break) noexcept {
     return {clock, 0U - tie_break};
   }
+  // Returns the least recently used leaf of a retired generation, or kNone if there is none.
+  [[nodiscard]] Handle oldest_retired_leaf() const noexcept;
+  [[nodiscard]] static const Queue::value_type& oldest_leaf_of(const Namespace& space) noexcept;
   [[nodiscard]] Handle choose_victim(Time now) const noexcept;
   [[nodiscard]] Candidate candidate_of(const Namespace& space) const noexcept;
   // Returns the least recently used leaf, or a Candidate with kNone if that leaf was used within the share
   // timeout.
   [[nodiscard]] Candidate expired_leaf_of(const Namespace& space, Time now) const noexcept;
+  static void record_use(Namespace& space, std::uint8_t tag, Time now);
   void stamp(Node& node) noexcept;
   void remove(Handle handle, std::uint64_t missing_since);
 

@@ -26,6 +26,8 @@ struct Lineage {
   // Returns true for a sliding-window block or a recurrent state. The dialog's later blocks remain usable
   // when such a value is evicted.
   [[nodiscard]] bool trailing() const noexcept { return (flags & kTrailingFlag) != 0; }
+  // Returns the other bits of the flags, which kv::generation_tag() has computed.
+  [[nodiscard]] std::uint8_t generation_tag() const noexcept { return flags % kTrailingFlag; }
 };
 static_assert(sizeof(Lineage) == 12);
 

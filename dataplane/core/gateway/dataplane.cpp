@@ -125,6 +125,7 @@ std::unique_ptr<card::CardSet> Dataplane::make_cards() {
   cards.max_inflight_bytes = config_.limits.max_card_bytes + config_.limits.card_bytes;
   cards.header_digest = config_.digests;
   cards.data_digest = config_.digests;
+  cards.notices = notices_;
   cards.fence = shared_.fence.write_end();
 #ifdef AKV_WITH_SPDK
   if (config_.backend == "kv-spdk")
@@ -238,7 +239,36 @@ std::vector<std::pair<std::string, std::uint64_t>> Dataplane::counters() const {
 
 void Dataplane::set_secrets(Secrets secrets) {
   shared_.secrets.replace(std::move(secrets));
+  shared_.namespaces.signal_change();
   run_on_all_workers([](Worker& worker) { worker.check_session_secrets(); }, kPlanTimeout);
+}
+
+std::set<std::string> Dataplane::tenants() const {
+  const auto secrets = shared_.secrets.current();
+  std::set<std::string> names;
+  for (const auto& [name, secret] : *secrets)
+    names.insert(name);
+  return names;
+}
+
+void Dataplane::publish_namespaces(const std::set<std::string>& named, const std::set<std::string>& unnamed) {
+  const auto secrets = shared_.secrets.current();
+  const auto live_tag = [&](const std::string& name) {
+    if (secrets->empty()) return shared_.namespaces.live_tag(name, {});
+    return secrets->contains(name) ? shared_.namespaces.live_tag(name, secrets->at(name))
+                                   : nvme::NamespaceNotice::kNoTag;
+  };
+  std::map<std::uint32_t, card::NamespaceState> states;
+  for (const std::string& name : unnamed)
+    states[kv::namespace_id(name)] = {live_tag(name), ""};
+  for (const std::string& name : named)
+    states[kv::namespace_id(name)] = {live_tag(name), name};
+  const auto changed = notices_->update(states);
+  if (changed.empty()) return;
+  cards_->send_notices();
+  if (shared_.memory_tier == nullptr) return;
+  for (const std::uint32_t id : changed)
+    shared_.memory_tier->set_live_tag(id, states.at(id).live_tag);
 }
 
 std::chrono::nanoseconds Dataplane::heartbeat() {

@@ -100,6 +100,11 @@ class Dataplane {
   // Replaces the namespace secrets, and closes the sessions whose secret was changed or removed. Throws
   // std::runtime_error if a worker does not respond.
   void set_secrets(Secrets secrets);
+  // Returns the namespaces that have a secret.
+  [[nodiscard]] std::set<std::string> tenants() const;
+  // Tells the software cards and the memory tier which values of these namespaces clients can still reach.
+  // The cards also get the names in `named`. Call it from one thread.
+  void publish_namespaces(const std::set<std::string>& named, const std::set<std::string>& unnamed);
   // See memory::Tier::set_capacity(). Does nothing without Limits::has_memory_tier.
   void set_memory_tier_size(std::uint64_t bytes) const {
     if (shared_.memory_tier != nullptr) shared_.memory_tier->set_capacity(bytes);
@@ -133,6 +138,7 @@ class Dataplane {
   UniqueFd tcp_socket_;
   UniqueFd unix_socket_;
   std::vector<std::unique_ptr<Worker>> workers_;
+  const std::shared_ptr<card::NamespaceNotices> notices_{std::make_shared<card::NamespaceNotices>()};
   std::unique_ptr<card::CardSet> cards_;
   std::vector<std::unique_ptr<Listener>> listeners_;  // used only by worker 0
   std::size_t next_worker_{0};                        // used only by worker 0

@@ -21,7 +21,7 @@ using EnvelopeBytes = std::array<std::byte, kEnvelopeBytes>;
 // links.
 struct Link {
   std::array<std::byte, 6> parent{};  // the start of the previous value's card key; zero if there is none
-  std::uint8_t flags{0};
+  std::uint8_t flags{0};              // kTrailingFlag, and the generation_tag() in the other bits
 
   void set_parent(const CardKey& key) noexcept;
   bool operator==(const Link&) const = default;

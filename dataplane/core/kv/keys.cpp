@@ -2,6 +2,7 @@
 
 #include <sodium.h>
 
+#include <charconv>
 #include <initializer_list>
 #include <limits>
 #include <stdexcept>
@@ -12,6 +13,8 @@ namespace akv::kv {
 namespace {
 
 using Hash = crypto_generichash_blake2b_state;
+
+constexpr unsigned kTags = 128;
 
 const unsigned char* sodium_input(const std::byte* bytes) {
   return reinterpret_cast<const unsigned char*>(bytes);
@@ -53,6 +56,14 @@ Hash unkeyed() {
 std::string to_hex(const CardKey& bytes) {
   std::array<char, 2 * sizeof bytes + 1> text;
   return sodium_bin2hex(text.data(), text.size(), sodium_input(bytes.data()), bytes.size());
+}
+
+// Returns the first byte of a generation, or 0 for the empty generation.
+unsigned first_byte(std::string_view generation) noexcept {
+  const std::string_view digits = generation.substr(0, 2);
+  unsigned byte = 0;
+  std::from_chars(digits.data(), digits.data() + digits.size(), byte, 16);
+  return byte;
 }
 
 }  // namespace
@@ -110,9 +121,22 @@ std::string next_generation(std::string_view previous, std::string_view nonce) {
   return to_hex(finish(hash));
 }
 
-std::string random_nonce() {
+std::uint8_t generation_tag(std::string_view generation, const Secret& secret, bool encrypt) {
+  unsigned offset = 0;
+  if (secret != Secret{}) {
+    // The offset is never 0, so that adding a secret always changes the tag.
+    const unsigned hash = load_le<std::uint16_t>(derive_secret(secret, "akv-tag-1", {}).data());
+    offset = 1 + (hash + (encrypt ? 1 : 0)) % (kTags - 1);
+  }
+  return static_cast<std::uint8_t>((first_byte(generation) + offset) % kTags);
+}
+
+std::string random_nonce(std::string_view shared, std::string_view replaced) {
   CardKey bytes;
   randombytes_buf(bytes.data(), bytes.size());
+  const unsigned wanted = (first_byte(replaced) + 1) % kTags;
+  while (first_byte(next_generation(shared, to_hex(bytes))) % kTags != wanted)
+    sodium_increment(reinterpret_cast<unsigned char*>(bytes.data()), bytes.size());
   return to_hex(bytes);
 }
 

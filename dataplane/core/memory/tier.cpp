@@ -128,6 +128,11 @@ void Tier::drop_reclaimed(const kv::CardKey& key, const Value& value) {
     reclaimed_bytes_ += remove(key)->envelope.total_length;
 }
 
+void Tier::set_live_tag(std::uint32_t namespace_id, std::uint8_t tag) {
+  const std::lock_guard lock(mutex_);
+  policy_.set_live_tag(namespace_id, tag, policy_time());
+}
+
 std::shared_ptr<const Value> Tier::remove(const kv::CardKey& key) {
   const auto node = values_.extract(key);
   if (!node) return nullptr;

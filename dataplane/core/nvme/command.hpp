@@ -123,6 +123,8 @@ enum class Feature : std::uint8_t {
   io_command_set_profile = 0x19,
   // Vendor specific, and sent only to a software card. CDW11 has the gateway's Release::code.
   host_release = 0xC0,
+  // Vendor specific, and sent only to a software card. See NamespaceNotice.
+  cache_namespace = 0xC1,
 };
 
 // Admin command builders. The transport assigns the CID.

@@ -4,6 +4,7 @@
 #include <nanobind/stl/map.h>
 #include <nanobind/stl/optional.h>
 #include <nanobind/stl/pair.h>
+#include <nanobind/stl/set.h>
 #include <nanobind/stl/string.h>
 #include <nanobind/stl/string_view.h>
 #include <nanobind/stl/vector.h>
@@ -251,6 +252,8 @@ void bind_namespaces(nb::module_& module) {
       .def("set_shared", &NamespaceTable::set_shared, "default_generation"_a, "generations"_a, "included"_a)
       .def("set_histories", &NamespaceTable::set_histories, "histories"_a)
       .def("status", &NamespaceTable::status)
+      .def("take_opened", &NamespaceTable::take_opened)
+      .def_prop_ro("change_fd", &NamespaceTable::change_fd)
       .def_prop_ro("clear_fd", &NamespaceTable::clear_fd);
 }
 
@@ -315,6 +318,9 @@ void bind_dataplane(nb::module_& module) {
       .def("delivered_bytes", &Dataplane::delivered_bytes)
       .def("incompatible_clients", &Dataplane::incompatible_clients)
       .def("set_secrets", &set_secrets, "secrets"_a)
+      .def("tenants", &Dataplane::tenants)
+      .def("publish_namespaces", &Dataplane::publish_namespaces, "named"_a, "unnamed"_a,
+           nb::call_guard<nb::gil_scoped_release>())
       .def("set_dhchap_secret", &Dataplane::set_dhchap_secret, "secret"_a)
       .def("set_memory_tier_size", &Dataplane::set_memory_tier_size, "size"_a)
       .def("erase_some", &Dataplane::erase_some, "serial"_a, nb::call_guard<nb::gil_scoped_release>())

@@ -195,7 +195,9 @@ async def test_the_serial_check_authenticates(
     secrets: Secrets, cards: dict[str, Card], settings: Secrets, skip_verify: bool, accepted: set[str]
 ) -> None:
     files = {key: Path(secrets[name]) for key, name in settings.items()}
-    identifier = CardIdentifier(("akv-nvme",), 30, allow_plain_tcp=False, **files)
+    identifier = CardIdentifier(
+        ("akv-nvme",), 30, allow_plain_tcp=False, lists_cache_namespaces=False, **files
+    )
     for serial, card in cards.items():
         identify = identifier.identify(path_of(card, skip_verify=skip_verify), card.nqn)
         if serial in accepted:

@@ -116,6 +116,16 @@ class TestAdmin:
             == 0x109
         )
 
+    def test_a_notice_cannot_write_beyond_a_namespaces_name(self, host: Host, queue: Queue) -> None:
+        assert not queue.store(b"key", b"a value without an envelope belongs to namespace 0").status
+        letters = int.from_bytes(b"xxxx")
+        for offset, status in ((127, 0), (128, 0x02 | DNR)):
+            notice = (0, letters << 16 & 0xFFFFFFFF | offset << 8, letters, letters, letters)
+            assert host.admin.command(sqe(0x09, cdw=(0xC1, *notice))).status == status
+        log = host.admin.command(sqe(0x02, data=sgl(nvme.TRANSPORT, 512), cdw=(0xC0 | 127 << 16,))).data
+        assert log[:4] == b"\1\0\0\0"
+        assert log[32:] == bytes(127) + b"x" + bytes(352)
+
     def test_async_events_are_held_and_aborted(self, host: Host) -> None:
         admin = host.admin
         held = [admin.submit(sqe(0x0C)) for _ in range(4)]

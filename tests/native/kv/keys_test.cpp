@@ -59,6 +59,22 @@ TEST_F(KvKeys, EveryInputChangesTheCardKey) {
   EXPECT_EQ(std::ranges::adjacent_find(variants), variants.end());
 }
 
+TEST_F(KvKeys, EachClearAdvancesTheTag) {
+  std::string generation;
+  for (unsigned clears = 0; clears < 130; ++clears) {
+    EXPECT_EQ(generation_tag(generation, {}, false), clears % 128);
+    generation = next_generation("", random_nonce("", generation));
+  }
+}
+
+TEST_F(KvKeys, AddingASecretOrEncryptionAlwaysChangesTheTag) {
+  for (unsigned number = 1; number < 1000; ++number) {
+    const Secret secret{static_cast<std::byte>(number), static_cast<std::byte>(number >> 8U)};
+    EXPECT_NE(generation_tag("", secret, false), 0);
+    EXPECT_NE(generation_tag("", secret, false), generation_tag("", secret, true));
+  }
+}
+
 TEST_F(KvKeys, RejectsZeroNumDbs) {
   EXPECT_THROW(KeyDeriver("a", {}, 0), std::invalid_argument);
 }

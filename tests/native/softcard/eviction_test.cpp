@@ -186,6 +186,43 @@ TEST_F(Policy, ShareOfAnActiveNamespaceProtectsOnlyRecentlyUsedBlocks) {
   EXPECT_EQ(evict(4), (Blocks{2, 1, 11, 12}));
 }
 
+TEST_F(Policy, RetiredValuesGoFirstAndHaveNoShare) {
+  add(1, 0, 1);
+  add(11, 0, 2, 5);
+  add(12, 11, 2, 5);
+  add(13, 0, 2, 5 | kTrailingFlag);
+  add(21, 0, 2, 6);  // The new generation may arrive before its notice.
+  policy.set_live_tag(2, 6, now);
+  add(14, 12, 2, 5);  // The old generation may arrive after it.
+  EXPECT_EQ(policy.usage(), (std::vector<NamespaceUsage>{{1, 1000, 0}, {2, 1000, 4000}}));
+  EXPECT_EQ(evict(4), (Blocks{13, 14, 12, 11}));
+  EXPECT_FALSE(policy.eviction_age().has_value());
+  add(2, 0, 1);
+  add(3, 0, 1);
+  EXPECT_EQ(evict(2), (Blocks{1, 2}));
+}
+
+TEST_F(Policy, GenerationThatStaysInUseOrIsNamedAgainIsLive) {
+  add(1, 0, 1, 5);
+  add(2, 0, 2, 5);
+  policy.set_live_tag(1, 6, now);
+  policy.set_live_tag(2, 6, now);
+  read(1);
+  EXPECT_EQ(policy.usage(), (std::vector<NamespaceUsage>{{1, 0, 1000}, {2, 0, 1000}}));
+  now += std::chrono::minutes(2);
+  read(1);
+  policy.set_live_tag(2, 5, now);
+  EXPECT_EQ(policy.usage(), (std::vector<NamespaceUsage>{{1, 1000, 0}, {2, 1000, 0}}));
+}
+
+TEST_F(Policy, UntaggedPrefixStaysWithItsTaggedContinuation) {
+  add(1);
+  add(11);
+  add(2, 1, 1, 5);
+  policy.set_live_tag(1, 5, now);
+  EXPECT_EQ(evict(3), (Blocks{11, 2, 1}));
+}
+
 TEST_F(Policy, ArbitraryLineageNeitherPinsValuesNorLeaks) {
   std::mt19937 rng(1);
   // Few blocks make cycles likely, and many namespaces exceed kMaxNamespaces.
@@ -199,6 +236,9 @@ TEST_F(Policy, ArbitraryLineageNeitherPinsValuesNorLeaks) {
         policy.erase(handles.extract(block).mapped());
       } else if (rng() % 3 == 0) {
         evict(1);
+      } else if (rng() % 20 == 0) {
+        policy.set_live_tag(static_cast<std::uint32_t>(rng() % spaces), static_cast<std::uint8_t>(rng()),
+                            now);
       } else {
         read(block);
       }

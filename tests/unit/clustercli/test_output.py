@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from typing import Any
 
@@ -63,10 +64,18 @@ def test_log_follow_skips_pause_while_backlogged(
 @pytest.mark.parametrize("name", ["team:a:llama", "[2001:db8:100:cd::1]:4420", "[bold]chat[/bold]"])
 def test_names_are_printed_verbatim(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     session = Session(Target("h"), Output.TABLE, None)
-    namespace = {"name": name, "cleared": 0, "gateways": 1, "gateways_behind": 0}
-    session.show({"namespaces": [namespace], "gateways_unknown": False}, render_cache.namespaces_table)
-    session.show(namespace, render_cache.cleared_text)
+    namespace = cache_pb2.CacheNamespace(name=name, gateways=1)
+    listing = to_document(cache_pb2.ListNamespacesResponse(namespaces=[namespace]))
+    session.show(listing, render_cache.namespaces_table)
+    session.show(to_document(namespace), render_cache.cleared_text)
     assert capsys.readouterr().out.count(name) == 2
+
+
+def test_the_list_of_namespaces_shows_all_bytes(capsys: pytest.CaptureFixture[str]) -> None:
+    namespace = cache_pb2.CacheNamespace(name="chat", used_bytes=3 << 30, cleared_bytes=5 << 20)
+    listing = cache_pb2.ListNamespacesResponse(namespaces=[namespace], unnamed_bytes=7 << 20)
+    Session(Target("h"), Output.TABLE, None).show(to_document(listing), render_cache.namespaces_table)
+    assert re.findall(r"(\d)\S* (.iB)", capsys.readouterr().out) == [("3", "GiB"), ("5", "MiB"), ("7", "MiB")]
 
 
 def test_missing_gateway_reports_are_shown_as_unknown(capsys: pytest.CaptureFixture[str]) -> None:
@@ -80,5 +89,5 @@ def test_missing_gateway_reports_are_shown_as_unknown(capsys: pytest.CaptureFixt
         assert GATEWAYS_UNKNOWN in " ".join(capsys.readouterr().out.split())
     listing = cache_pb2.ListNamespacesResponse(namespaces=[namespace])
     session.show(to_document(listing), render_cache.namespaces_table)
-    assert capsys.readouterr().out.count("unknown") == 2
+    assert capsys.readouterr().out.count("unknown") == 3
     assert "No gateway" not in render_cache.cleared_text(to_document(namespace))

@@ -60,6 +60,7 @@ struct Keyspace {
   kv::KeyDeriver keys;
   KeyspaceId id;
   std::uint32_t namespace_id;
+  std::uint8_t generation_tag{0};
   std::optional<kv::ValueCipher> cipher{};  // set if the namespace has a secret
   std::shared_ptr<arena::Budget> heap{};    // the budget for ciphertext buffers and copies
   // Charges a copy from another server to the namespace's write rate limit; see Namespace::admit_copy().

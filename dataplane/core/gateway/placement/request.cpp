@@ -126,9 +126,12 @@ std::vector<kv::EngineKey> Request::chain() const {
 }
 
 kv::Link Request::link_at(std::size_t position) const {
-  if ((header.status & wire::kTrailing) != 0) return {.flags = kv::kTrailingFlag};
-  kv::Link link;
-  if (position != 0) link.set_parent(keyspace->keys.value_key(chain_key(position - 1)));
+  kv::Link link{.flags = keyspace->generation_tag};
+  if ((header.status & wire::kTrailing) != 0) {
+    link.flags |= kv::kTrailingFlag;
+  } else if (position != 0) {
+    link.set_parent(keyspace->keys.value_key(chain_key(position - 1)));
+  }
   return link;
 }
 

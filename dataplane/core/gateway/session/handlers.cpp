@@ -36,11 +36,14 @@ std::pair<UniqueFd, arena::Reservation> make_arena_file(std::uint64_t bytes, are
   return {arena::make_sealed_memfd(bytes), arena::Reservation()};
 }
 
-std::shared_ptr<const Keyspace> make_keyspace(std::string_view name, kv::Secret secret, std::uint32_t num_dbs,
+std::shared_ptr<const Keyspace> make_keyspace(std::string_view name, kv::Secret secret,
+                                              std::string_view generation, std::uint32_t num_dbs,
                                               bool authenticate, const std::shared_ptr<Namespace>& space,
                                               std::shared_ptr<arena::Budget> heap,
                                               NamespaceCounters& counters) {
   const bool encrypt = space->policy().encrypt;
+  const std::uint8_t tag = kv::generation_tag(generation, secret, encrypt);
+  secret = kv::generation_secret(secret, generation);
   // Encrypted values get different card keys, so that a gateway without encryption never reads them as
   // plaintext.
   if (encrypt) secret = kv::derive_secret(secret, "akv-encrypted-1", as_byte_span(name));
@@ -54,8 +57,8 @@ std::shared_ptr<const Keyspace> make_keyspace(std::string_view name, kv::Secret 
     return alive == nullptr || alive->admit_copy(bytes, monotonic_now());
   };
   const auto count_copy = [&counters](std::uint64_t bytes) { counters.count_copy(bytes); };
-  return std::make_shared<const Keyspace>(
-      Keyspace{std::move(keys), id, kv::namespace_id(name), cipher, std::move(heap), admit_copy, count_copy});
+  return std::make_shared<const Keyspace>(Keyspace{std::move(keys), id, kv::namespace_id(name), tag, cipher,
+                                                   std::move(heap), admit_copy, count_copy});
 }
 
 }  // namespace
@@ -494,8 +497,8 @@ const std::shared_ptr<const Keyspace>& Session::keyspace() {
   generation_changes_ = changes;
   std::string generation = context_.shared.namespaces.generation(namespace_name_);
   if (!reusable || keyspace_generation_ != generation) {
-    keyspace_ = make_keyspace(namespace_name_, kv::generation_secret(secret_, generation), num_dbs,
-                              has_secret(), namespace_, budgets_.inline_memory, *namespace_counters_);
+    keyspace_ = make_keyspace(namespace_name_, secret_, generation, num_dbs, has_secret(), namespace_,
+                              budgets_.inline_memory, *namespace_counters_);
     keyspace_dbs_ = num_dbs;
     keyspace_generation_ = std::move(generation);
   }

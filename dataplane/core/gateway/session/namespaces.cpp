@@ -8,8 +8,6 @@
 #include <system_error>
 #include <utility>
 
-#include "kv/keys.hpp"
-
 namespace akv::gateway {
 namespace {
 
@@ -70,8 +68,9 @@ std::map<std::string, std::size_t> Namespace::announcements() const {
   return sessions;
 }
 
-NamespaceTable::NamespaceTable() : cleared_(::eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK)) {
-  if (!cleared_) throw std::system_error(errno, std::generic_category(), "eventfd");
+NamespaceTable::NamespaceTable()
+    : cleared_(::eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK)), changed_(::eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK)) {
+  if (!cleared_ || !changed_) throw std::system_error(errno, std::generic_category(), "eventfd");
 }
 
 void NamespaceTable::configure(const NamespacePolicies& policies) {
@@ -86,6 +85,7 @@ std::shared_ptr<Namespace> NamespaceTable::open(const std::string& name) {
   std::erase_if(namespaces_, [this](const auto& item) {
     return item.second.use_count() == 1 && !policies_.contains(item.first);
   });
+  if (opened_.size() < kMaxOpened && opened_.insert(name).second) signal_change();
   auto& entry = namespaces_[name];
   if (entry == nullptr)
     entry = std::make_shared<Namespace>(policies_.contains(name) ? policies_.at(name) : NamespacePolicy{},
@@ -108,13 +108,30 @@ std::vector<NamespaceStatus> NamespaceTable::status() const {
   return listed;
 }
 
+std::uint8_t NamespaceTable::live_tag(const std::string& name, const kv::Secret& secret) const {
+  const std::lock_guard lock(mutex_);
+  const auto policy = policies_.find(name);
+  return kv::generation_tag(current_generation(name), secret,
+                            policy != policies_.end() && policy->second.encrypt);
+}
+
+std::set<std::string> NamespaceTable::take_opened() {
+  const std::lock_guard lock(mutex_);
+  return std::exchange(opened_, {});
+}
+
+void NamespaceTable::signal_change() const noexcept {
+  ::eventfd_write(changed_.get(), 1);
+}
+
 std::optional<std::uint64_t> NamespaceTable::clear(const std::string& name) {
   const std::lock_guard lock(mutex_);
   if (nonces_.size() >= kMaxPendingClears + adopted_clears_ && !nonces_.contains(name)) return std::nullopt;
-  nonces_[name] = kv::random_nonce();
+  nonces_.insert_or_assign(name, kv::random_nonce(shared_generation(name), current_generation(name)));
   if (const auto entry = namespaces_.find(name); entry != namespaces_.end())
     ++entry->second->generation_changes_;
   ::eventfd_write(cleared_.get(), 1);
+  signal_change();
   return ++clears_;
 }
 
@@ -179,6 +196,7 @@ std::string NamespaceTable::current_generation(const std::string& name) const {
 void NamespaceTable::notify_sessions() {
   for (const auto& [name, entry] : namespaces_)
     ++entry->generation_changes_;
+  signal_change();
 }
 
 }  // namespace akv::gateway

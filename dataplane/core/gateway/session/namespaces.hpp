@@ -9,12 +9,14 @@
 #include <memory>
 #include <mutex>
 #include <optional>
+#include <set>
 #include <string>
 #include <utility>
 #include <vector>
 
 #include "base/clock.hpp"
 #include "base/unique_fd.hpp"
+#include "kv/keys.hpp"
 
 namespace akv::gateway {
 
@@ -77,6 +79,7 @@ class NamespaceTable {
  public:
   // Limits the pending clears that were made on this gateway.
   static constexpr std::size_t kMaxPendingClears = 4096;
+  static constexpr std::size_t kMaxOpened = 4096;
 
   NamespaceTable();  // throws std::system_error
 
@@ -88,6 +91,13 @@ class NamespaceTable {
   [[nodiscard]] std::string generation(const std::string& name) const;
   // The namespaces that have a session.
   [[nodiscard]] std::vector<NamespaceStatus> status() const;
+  // Returns the kv::generation_tag() of the values that the namespace's clients can reach with `secret`.
+  [[nodiscard]] std::uint8_t live_tag(const std::string& name, const kv::Secret& secret) const;
+  // Returns the namespaces in which a session has opened since the previous call, up to kMaxOpened.
+  [[nodiscard]] std::set<std::string> take_opened();
+  // A non-blocking eventfd that is signalled when a result of live_tag() or take_opened() may have changed.
+  [[nodiscard]] int change_fd() const noexcept { return changed_.get(); }
+  void signal_change() const noexcept;
 
   // Switches the namespace to a new private generation. Returns the clear's sequence number, or nullopt if
   // too many namespaces have a pending clear.
@@ -131,7 +141,9 @@ class NamespaceTable {
   std::uint64_t clears_{0};
   std::atomic<std::uint64_t> saved_{0};
   std::atomic<std::size_t> adopted_clears_{0};
+  std::set<std::string> opened_;
   UniqueFd cleared_;
+  UniqueFd changed_;
 };
 
 }  // namespace akv::gateway

@@ -242,3 +242,25 @@ def test_stopping_a_drained_card_loses_only_idle_dialogs(cluster: LocalCluster) 
         cluster.wait_active()
         assert all(count_hits(first, dialog) == len(dialog) for dialog in (*looked_up, *read, *continued))
         assert any(first.match_prefix(list(dialog)) < len(dialog) for dialog in idle)
+
+
+def test_the_list_shows_the_bytes_of_idle_namespaces_until_a_clear_or_a_prune(cluster: LocalCluster) -> None:
+    def wait_for_mib(name: str, used: int, cleared: int) -> None:
+        def sizes() -> list[tuple[int, int]]:
+            rows = query(cluster, "namespace", "list")["namespaces"]
+            known = (row for row in rows if row["name"] == name and row["used_bytes"] is not None)
+            return [(row["used_bytes"] >> 20, row["cleared_bytes"] >> 20) for row in known]
+
+        cluster.wait_until(lambda: sizes() == [(used, cleared)], f"the sizes of {name}")
+
+    for name in ("sized", "pruned"):
+        with cluster.gateway.connect(name) as client:
+            for _ in range(6):
+                store_blocks(client, 1, 1 << 20)
+        wait_for_mib(name, 6, 0)
+    query(cluster, "namespace", "clear", "sized")
+    wait_for_mib("sized", 0, 6)
+    wait_listed(cluster, "pruned", gateways=0)
+    query(cluster, "namespace", "prune", "--yes")
+    wait_for_mib("pruned", 0, 6)
+    wait_for_mib("sized", 0, 6)

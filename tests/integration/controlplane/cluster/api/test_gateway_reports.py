@@ -7,6 +7,7 @@ import time
 from collections.abc import AsyncIterator
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 from uuid import uuid4
 
 import grpc
@@ -22,6 +23,7 @@ from controlplane.cluster.api.namespaces import NamespaceAdmin
 from controlplane.etcd.election import ElectionState, campaign
 from controlplane.etcd.lease import Lease
 from controlplane.etcd.snapshot import read_snapshot
+from controlplane.health.namespace_usage import NamespaceUsage
 from controlplane.model.generations import next_generation
 from controlplane.model.namespaces import REPORT_WARMUP_SECONDS
 from tests.support.cluster_records import ClusterRecords
@@ -49,9 +51,10 @@ class Host:
             request_client=self.client,
             snapshot=lambda _: read_snapshot(self.client),
             record=lambda *event: self.events.append(event),
+            read=AsyncMock(return_value=NamespaceUsage(set())),
         )
         self.server = grpc.aio.server()
-        namespaces = NamespaceAdmin(rest, rest, rest, self.reports)
+        namespaces = NamespaceAdmin(rest, rest, rest, self.reports, rest)
         CacheServicer("host", rest, rest, rest, self.reports, namespaces, rest).service().register(
             self.server
         )
@@ -112,7 +115,9 @@ async def test_reports_reach_the_leader_without_a_call_to_etcd(hosts: Hosts) -> 
         await receiver.report(namespaces={name: ""})
         assert [host.client.counts.calls for host in hosts] == calls
         for host in hosts:
-            listed = pb.CacheNamespace(name=name, gateways=1, gateways_behind=0)
+            listed = pb.CacheNamespace(
+                name=name, gateways=1, gateways_behind=0, used_bytes=0, cleared_bytes=0
+            )
             assert await host.namespaces() == pb.ListNamespacesResponse(namespaces=[listed])
             drain = await host.drain()
             assert (drain.gateways, drain.gateways_behind, drain.HasField("progress")) == (0, 1, True)
@@ -148,7 +153,8 @@ async def test_each_term_starts_unknown_and_empty(hosts: Hosts) -> None:
             assert await host.namespaces() == pb.ListNamespacesResponse(gateways_unknown=True)
         await follower.report(namespaces={"a": ""}, draining_serials=["L0P0"])
         for host in hosts:
-            assert list((await host.namespaces()).namespaces) == [pb.CacheNamespace(name="a")]
+            listed = pb.CacheNamespace(name="a", used_bytes=0, cleared_bytes=0)
+            assert list((await host.namespaces()).namespaces) == [listed]
             assert await host.drain() == UNKNOWN_DRAIN
         leader.skew = REPORT_WARMUP_SECONDS
         assert (await follower.drain()).gateways == 1

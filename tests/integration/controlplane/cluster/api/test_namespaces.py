@@ -39,7 +39,7 @@ def admin(client: EtcdClient) -> NamespaceAdmin:
         record=lambda *_: None,
         summary=AsyncMock(return_value=pb.ReportSummary(complete=True)),
     )
-    return NamespaceAdmin(host, host, host, host)
+    return NamespaceAdmin(host, host, host, host, host)
 
 
 async def generation(client: EtcdClient, name: str = "a") -> str:

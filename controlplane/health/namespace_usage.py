@@ -1,0 +1,81 @@
+"""Reads the bytes of each namespace from the software cards."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+
+from akv.v1 import cache_pb2 as pb
+from controlplane.health.identify import CardIdentifier, IdentifyError, StoredNamespace
+from controlplane.health.usage import identify_card
+from controlplane.model.namespace_names import is_namespace_name, namespace_id
+from controlplane.model.nvme import CardPath
+
+# Leaves time for the rest of ListNamespaces, so that a dead card does not fail the call.
+_READ_SECONDS = 4.0
+_MAX_UINT64 = 2**64 - 1
+
+
+@dataclass(slots=True)
+class NamespaceUsage:
+    """The sums over the cards. The counters have bytes by `namespace_id`.
+
+    Attributes:
+        unreported_cards: The serials of the cards that are missing from the sums.
+        names: The namespaces that have blocks, and whose names some card knows.
+    """
+
+    unreported_cards: set[str]
+    names: set[str] = field(default_factory=set)
+    live: Counter[int] = field(default_factory=Counter)
+    retired: Counter[int] = field(default_factory=Counter)
+
+    def add(self, serial: str, namespaces: Iterable[StoredNamespace]) -> None:
+        self.unreported_cards.discard(serial)
+        for stored in namespaces:
+            self.live[stored.id] += stored.live_bytes
+            self.retired[stored.id] += stored.retired_bytes
+            if is_namespace_name(stored.name) and namespace_id(stored.name) == stored.id:
+                self.names.add(stored.name)
+
+    def describe(self, namespaces: Iterable[pb.CacheNamespace]) -> pb.ListNamespacesResponse:
+        """Return the namespaces with their bytes, which stay unset unless every card has reported."""
+        response = pb.ListNamespacesResponse(
+            namespaces=namespaces, unreported_cards=sorted(self.unreported_cards)
+        )
+        if self.unreported_cards:
+            return response
+        unnamed = self.live + self.retired
+        for namespace in response.namespaces:
+            number = namespace_id(namespace.name)
+            namespace.used_bytes = min(self.live[number], _MAX_UINT64)
+            namespace.cleared_bytes = min(self.retired[number], _MAX_UINT64)
+            del unnamed[number]
+        response.unnamed_bytes = min(unnamed.total(), _MAX_UINT64)
+        return response
+
+
+class NamespaceUsageReader:
+    """Queries all cards concurrently. Callers take turns, which limits the number of `akv-nvme` processes."""
+
+    def __init__(self, identifier: CardIdentifier) -> None:
+        self._identifier = replace(identifier, lists_cache_namespaces=True)
+        self._lock = asyncio.Lock()
+
+    async def read(self, cards: Mapping[str, tuple[str, Sequence[CardPath]]]) -> NamespaceUsage:
+        """Read the cards, which are given as their NQN and paths by serial."""
+        usage = NamespaceUsage(unreported_cards=set(cards))
+
+        async def read_card(serial: str) -> None:
+            with suppress(IdentifyError):
+                found = await identify_card(self._identifier, serial, *cards[serial])
+                if found.cache_namespaces is not None:
+                    usage.add(serial, found.cache_namespaces)
+
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_READ_SECONDS), self._lock:
+                await asyncio.gather(*map(read_card, cards))
+        return usage

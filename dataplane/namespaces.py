@@ -1,0 +1,98 @@
+"""Tells the software cards and the memory tier about the gateway's namespaces (docs/design/eviction.md)."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import threading
+from contextlib import suppress
+from pathlib import Path
+from typing import Annotated
+
+from pydantic import AfterValidator, TypeAdapter
+
+from controlplane.base.disk_errors import write_failure
+from controlplane.base.files import write_atomically
+from controlplane.base.logging import LogRateLimiter, get_logger
+from controlplane.base.tasks import take_event
+from controlplane.model.namespace_names import check_namespace_name
+from dataplane._native import Dataplane
+from dataplane.generations import GenerationStore
+
+# A JSON list of the namespaces that have had a client on this gateway, with the most recent one last. No
+# block depends on the file, so a damaged file counts as empty.
+NAMES_FILE = "namespace_names"
+MAX_NAMES = 1024
+# Limits the work that clients can cause by connecting or clearing in a loop.
+_PAUSE_SECONDS = 0.1
+_NAMES = TypeAdapter(list[Annotated[str, AfterValidator(check_namespace_name)]])
+
+log = get_logger("dataplane")
+
+
+class NamespacePublisher:
+    """Publishes the namespaces again whenever a client connects, or a generation or a secret changes."""
+
+    def __init__(self, dataplane: Dataplane, generations: GenerationStore, state_dir: Path) -> None:
+        self._dataplane = dataplane
+        self._generations = generations
+        self._path = state_dir / NAMES_FILE
+        self._served: list[str] = []
+        with suppress(OSError, ValueError):
+            self._served = _NAMES.validate_json(self._path.read_bytes())[-MAX_NAMES:]
+        self._saved = set(self._served)
+        self._save_lock = threading.Lock()
+        self._changed = asyncio.Event()
+        self._log_limiter = LogRateLimiter()
+
+    async def run(self) -> None:
+        """Publish until cancelled."""
+        loop = asyncio.get_running_loop()
+        descriptor = self._dataplane.namespaces.change_fd
+        loop.add_reader(descriptor, self._on_change)
+        try:
+            while True:
+                self._add_opened()
+                await asyncio.to_thread(self._dataplane.publish_namespaces, *self._choose())
+                await asyncio.to_thread(self._save)
+                await asyncio.sleep(_PAUSE_SECONDS)
+                await take_event(self._changed, None)
+        finally:
+            loop.remove_reader(descriptor)
+            self._add_opened()
+            self._save()
+
+    def _on_change(self) -> None:
+        os.eventfd_read(self._dataplane.namespaces.change_fd)
+        self._changed.set()
+
+    def _add_opened(self) -> None:
+        opened = self._dataplane.namespaces.take_opened()
+        earlier = [name for name in self._served if name not in opened]
+        self._served = [*earlier, *opened][-MAX_NAMES:]
+
+    def _choose(self) -> tuple[set[str], set[str]]:
+        """Return the namespaces to publish with their names, and those to publish without."""
+        tenants = self._dataplane.tenants()
+        # If this gateway has secrets, the cleared namespaces without one belong to other gateways. The
+        # control plane knows the names of cleared namespaces, which can be too many for a card.
+        cleared = set() if tenants else self._generations.cleared_names()
+        named = {*self._served, *tenants}
+        # Publishing a private generation would retire the blocks that the other gateways use.
+        private = set(filter(self._generations.has_lost_generation, named | cleared))
+        return named - private, cleared - private
+
+    def _save(self) -> None:
+        with self._save_lock:  # The last save may start while a cancelled one is still running.
+            served = self._served
+            if set(served) == self._saved:
+                return
+            try:
+                write_atomically(self._path, json.dumps(served), 0o600)
+            except OSError as error:
+                if self._log_limiter.admit(None) is not None:
+                    reason = write_failure(self._path, error)
+                    log.warning("Names of namespaces not saved", file=str(self._path), reason=reason)
+            else:
+                self._saved = set(served)
