@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from functools import partial
 from hashlib import blake2b
-from itertools import islice
 from pathlib import Path
-from typing import Annotated, Self, TypeVar
+from typing import Annotated, NamedTuple, Self, TypeVar
 
 from pydantic import BaseModel, Field, NonNegativeInt, ValidationError, model_validator
 
@@ -14,8 +14,10 @@ BLOCK_TOKENS = 512
 CONVERSATION_BLOCK_TOKENS = 64
 MAX_PROMPT_TOKENS = 1 << 24
 LOCAL_IDS = 1 << 32
+MAX_LINE_BYTES = 64 << 20
 
-_Line = TypeVar("_Line", bound=BaseModel)
+_Model = TypeVar("_Model", bound=BaseModel)
+_Time = Annotated[float, Field(ge=0, allow_inf_nan=False)]
 _PromptTokens = Annotated[int, Field(gt=0, le=MAX_PROMPT_TOKENS)]
 _LocalId = Annotated[int, Field(ge=0, lt=LOCAL_IDS)]
 
@@ -39,7 +41,7 @@ class TraceRow(BaseModel, strict=True, frozen=True):
         hash_ids: One id per block, which identifies the block and its prefix. The last block may be partial.
     """
 
-    timestamp: NonNegativeInt
+    timestamp: _Time
     input_length: _PromptTokens
     output_length: NonNegativeInt
     hash_ids: tuple[Annotated[int, Field(ge=0, lt=1 << 64)], ...] = Field(min_length=1)
@@ -59,13 +61,13 @@ class Turn(BaseModel, strict=True, frozen=True):
     """One request of a conversation.
 
     Attributes:
-        t: Seconds since the conversation began.
+        t: Arrival time in seconds, on any clock.
         input_length: Prompt length in tokens.
         output_length: Response length in tokens, or 0 if unknown.
         hash_ranges: The ids of the prompt's blocks in order, as half-open ranges.
     """
 
-    t: float = Field(ge=0, allow_inf_nan=False)
+    t: _Time
     input_length: _PromptTokens
     output_length: NonNegativeInt = 0
     hash_ranges: tuple[tuple[_LocalId, _LocalId], ...] = Field(min_length=1)
@@ -97,30 +99,52 @@ def _check_blocks(field: str, count: int, tokens: int, block_tokens: int) -> Non
         )
 
 
-def read_trace(path: Path, *, limit: int | None = None) -> Iterator[TraceRow]:
-    """Yield the first `limit` rows of a Mooncake trace (default: all).
+class Line(NamedTuple):
+    """A line of a trace. `location` is the file name and the line number."""
+
+    location: str
+    text: str
+
+
+def read_lines(path: Path) -> Iterator[Line]:
+    """Yield the lines that are not blank. `path` is a file, a pipe, or a folder with a `conversations.jsonl`.
 
     Raises:
-        TraceError: A line is malformed. The message starts with the file name and line number.
+        TraceError: A line is too long or is not text.
         OSError: The file cannot be read.
     """
-    return _read_lines(path, TraceRow, limit)
+    if path.is_dir():
+        path /= "conversations.jsonl"
+    with path.open("rb") as file:
+        for number, content in enumerate(iter(partial(file.readline, MAX_LINE_BYTES + 1), b""), start=1):
+            location = f"{path}:{number}"
+            if len(content) > MAX_LINE_BYTES:
+                raise TraceError(
+                    f"{location}: the line is longer than {MAX_LINE_BYTES >> 20} MiB; write one JSON object "
+                    "per line"
+                )
+            try:
+                text = content.decode("utf-8-sig")
+            except UnicodeDecodeError:
+                raise TraceError(
+                    f"{location}: the file is not UTF-8 text; decompress it, or save it as UTF-8"
+                ) from None
+            if text.strip():
+                yield Line(location, text)
+
+
+def parse_lines(lines: Iterable[Line], model: type[_Model]) -> Iterator[_Model]:
+    """Yield each line as a `model`. Raises TraceError, which starts with the line's location."""
+    for location, text in lines:
+        try:
+            yield model.model_validate_json(text.rstrip())
+        except ValidationError as error:
+            first = error.errors()[0]
+            field = ".".join(map(str, first["loc"])) + ": " if first["loc"] else ""
+            fix = "; write one JSON object per line" if first["type"] == "json_invalid" else ""
+            raise TraceError(f"{location}: {field}{first['msg']}{fix}") from error
 
 
 def read_conversations(path: Path) -> Iterator[Conversation]:
-    """Yield the conversations of an agentic trace, given its file or folder. See `read_trace` for errors."""
-    if path.is_dir():
-        path /= "conversations.jsonl"
-    return _read_lines(path, Conversation, None)
-
-
-def _read_lines(path: Path, model: type[_Line], limit: int | None) -> Iterator[_Line]:
-    with path.open("rb") as lines:
-        numbered = ((number, line) for number, line in enumerate(lines, start=1) if line.strip())
-        for number, line in islice(numbered, limit):
-            try:
-                yield model.model_validate_json(line)
-            except ValidationError as error:
-                first = error.errors()[0]
-                field = ".".join(map(str, first["loc"])) + ": " if first["loc"] else ""
-                raise TraceError(f"{path}:{number}: {field}{first['msg']}") from error
+    """Yield the conversations of an agentic trace. Raises the errors of `read_lines` and `parse_lines`."""
+    return parse_lines(read_lines(path), Conversation)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import heapq
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
-from itertools import chain
+from itertools import chain, islice
 from pathlib import Path
 
 from akv.cli.replay.trace import (
@@ -15,8 +15,8 @@ from akv.cli.replay.trace import (
     Conversation,
     TraceError,
     TraceRow,
-    read_conversations,
-    read_trace,
+    parse_lines,
+    read_lines,
 )
 
 DEFAULT_CONCURRENCY = 64
@@ -58,6 +58,7 @@ class Workload:
     @classmethod
     def from_rows(cls, rows: Iterable[TraceRow]) -> Workload:
         requests = [Request(row.input_length, _as_ranges(row.hash_ids), row.timestamp / 1000) for row in rows]
+        requests.sort(key=lambda request: request.arrival)
         times = [request.arrival for request in requests]
         return cls(requests, BLOCK_TOKENS, max(times, default=0) - min(times, default=0))
 
@@ -70,10 +71,12 @@ class Workload:
         for count, conversation in enumerate(conversations, start=1):
             began = heapq.heappop(ends) if len(ends) == concurrency else 0.0
             base = count * LOCAL_IDS
+            times = [turn.t for turn in conversation.requests]
+            origin = min(times)
             for turn in conversation.requests:
                 ranges = tuple(range(base + start, base + stop) for start, stop in turn.hash_ranges)
-                requests.append(Request(turn.input_length, ranges, began + turn.t))
-            heapq.heappush(ends, began + max(turn.t for turn in conversation.requests))
+                requests.append(Request(turn.input_length, ranges, began + (turn.t - origin)))
+            heapq.heappush(ends, began + (max(times) - origin))
         requests.sort(key=lambda request: request.arrival)
         # Use the mean completion time of the final conversations. The very last conversation may run alone
         # for hours, so the maximum would understate the request rate.
@@ -85,7 +88,7 @@ def read_workload(path: Path, concurrency: int = DEFAULT_CONCURRENCY, limit: int
     """Read a trace, and detect its format from the first line.
 
     Args:
-        path: The file, or a folder with a `conversations.jsonl`.
+        path: A file, a pipe, or a folder with a `conversations.jsonl`.
         concurrency: Conversations that are open at a time. Ignored for a Mooncake trace.
         limit: The number of requests to keep (default: all).
 
@@ -93,15 +96,14 @@ def read_workload(path: Path, concurrency: int = DEFAULT_CONCURRENCY, limit: int
         TraceError: The file is malformed or empty.
         OSError: The file cannot be read.
     """
-    if path.is_dir():
-        path /= "conversations.jsonl"
-    with path.open("rb") as lines:
-        first = next(filter(bytes.strip, lines), None)
-    if not first:
+    rest = read_lines(path)
+    first = next(rest, None)
+    if first is None:
         raise TraceError(f"{path} is empty")
-    if b'"requests"' not in first:
-        return Workload.from_rows(read_trace(path, limit=limit))
-    workload = Workload.from_conversations(read_conversations(path), concurrency)
+    lines = chain([first], rest)
+    if '"requests"' not in first.text:
+        return Workload.from_rows(parse_lines(islice(lines, limit), TraceRow))
+    workload = Workload.from_conversations(parse_lines(lines, Conversation), concurrency)
     kept = workload.requests[:limit]
     return replace(workload, requests=kept, seconds=workload.seconds * len(kept) / len(workload.requests))
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import gzip
 import json
 import statistics
+import subprocess
 from itertools import islice, pairwise
 from pathlib import Path
 
@@ -11,7 +13,8 @@ import pytest
 
 from akv.cli.replay.replayer import unlimited_cache_hits
 from akv.cli.replay.synthetic import TraceGenerator, load_prompts
-from akv.cli.replay.trace import TraceError, read_trace
+from akv.cli.replay.trace import TraceError
+from akv.cli.replay.workload import read_workload
 from tests.support.traces import each_trace
 
 
@@ -27,7 +30,7 @@ def line(**overrides: object) -> str:
         ("{", "Invalid JSON"),
         ("[]", "object"),
         pytest.param("[" * 100_000, "recursion", id="deeply nested"),
-        ("\x1b\xff", "Invalid JSON"),
+        ("\x1b\xff", "not UTF-8"),
         (line(timestamp=-1), "timestamp"),
         (line(timestamp=True), "timestamp"),
         (line(input_length="7"), "input_length"),
@@ -42,9 +45,45 @@ def line(**overrides: object) -> str:
 def test_error_names_the_file_and_line(tmp_path: Path, bad_line: str, reason: str) -> None:
     path = tmp_path / "trace.jsonl"
     path.write_text(f"{line()}\n{bad_line}\n", encoding="latin-1")
-    assert [row.hash_ids for row in read_trace(path, limit=1)] == [(0, 1, 2)]
+    assert [request.block_ids for request in read_workload(path, limit=1).requests] == [[0, 1, 2]]
     with pytest.raises(TraceError, match=rf"trace\.jsonl:2: .*{reason}"):
-        list(read_trace(path))
+        read_workload(path)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "\ufeff{0}\n{1}\n",
+        "\ufeff\r\n{0}\r\n \r\n{1}",
+        "\ufeff{0}\n\ufeff{1}\n",
+        " {0} \n\t{1}\n\n",
+        "{1}\n{0}\n",
+    ],
+)
+def test_other_spellings_give_the_same_workload(tmp_path: Path, text: str) -> None:
+    path = tmp_path / "trace.jsonl"
+    path.write_text(text.format(line(timestamp=500), line(timestamp=750.5)), encoding="utf-8")
+    assert [request.arrival for request in read_workload(path).requests] == [0.5, 0.7505]
+
+
+@pytest.mark.parametrize(
+    "content", [gzip.compress(line().encode()), line().encode("utf-16")], ids=["gzip", "utf-16"]
+)
+def test_other_encodings_are_named(tmp_path: Path, content: bytes) -> None:
+    (tmp_path / "trace").write_bytes(content)
+    with pytest.raises(TraceError, match="trace:1: the file is not UTF-8 text"):
+        read_workload(tmp_path / "trace")
+
+
+def test_endless_line_is_refused() -> None:
+    with pytest.raises(TraceError, match="/dev/zero:1: the line is longer than 64 MiB"):
+        read_workload(Path("/dev/zero"))
+
+
+def test_pipe_is_read_whole() -> None:
+    with subprocess.Popen(["printf", "%s\n", *[line()] * 300], stdout=subprocess.PIPE) as writer:
+        assert writer.stdout is not None
+        assert len(read_workload(Path(f"/dev/fd/{writer.stdout.fileno()}")).requests) == 300
 
 
 def test_unlimited_cache_stops_at_the_first_missing_block() -> None:

@@ -37,6 +37,14 @@ def test_a_conversation_starts_when_another_ends(tmp_path: Path) -> None:
     assert read_workload(tmp_path, concurrency=2, limit=3).requests == workload.requests[:3]
 
 
+def test_times_of_a_conversation_may_start_anywhere(tmp_path: Path) -> None:
+    def workload(origin: float) -> Workload:
+        conversations = ([(origin, [[0, 1]]), (origin + end, [[0, 2]])] for end in (100.0, 2.5, 30.0))
+        return read_workload(write_conversations(tmp_path / "trace", *conversations), concurrency=2)
+
+    assert workload(1_750_000_000.0) == workload(0.0)
+
+
 @pytest.mark.parametrize(
     ("turn", "reason"),
     [
