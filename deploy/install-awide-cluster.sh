@@ -183,14 +183,13 @@ parse() {
 is_loopback() { [[ ${address:-127.0.0.1} =~ ^(127\.|::1$) ]]; }
 
 has_cards() {
-  ((${#drives[@]})) || { [ -e "$root$serve_settings" ] && ! grep -qse --no-drives "$root$serve_settings"; }
+  ((${#drives[@]})) && return
+  [[ -e $root$serve_settings && "$(serve_setting AKV_SERVE_FLAGS) $(serve_setting AKV_SERVE_OPTIONS)" != *--no-drives* ]]
 }
 
-# setting NAME: prints the value of NAME in awide-cluster.env, or nothing if NAME is not set.
-setting() {
-  [ -r "$root$config/awide-cluster.env" ] || return 0
-  sed -n -E "s/^[[:space:]]*(export )?$1=[\"']?([^\"' ]*).*/\2/p" "$root$config/awide-cluster.env" | tail -n 1
-}
+# These functions print the value of a variable, or nothing if the variable is not set.
+setting() { env_value "$root$config/awide-cluster.env" "$1"; }
+serve_setting() { env_value "$root$serve_settings" "$1"; }
 
 check_dwpd() {
   has_cards || fail 2 "--dwpd requires drives; hardware cards have the setting AWC_HARDWARE_DWPD"
@@ -230,7 +229,7 @@ check_drive_options() {
   check_card_options
   [ -z "$dwpd" ] || check_dwpd
   [[ $group =~ ^[A-Za-z0-9_.@-]*$ ]] || fail 2 "--group $group is not a group name"
-  [ -z "$card_secret" ] || grep -qs '^DHHC-1:' "$card_secret" ||
+  [ -z "$card_secret" ] || grep -qs '^[^#]*DHHC-1:' "$card_secret" ||
     fail 2 "--card-secret $card_secret holds no secret: copy $config/card.secret from the first host"
 }
 
@@ -273,7 +272,7 @@ check_changed_options() {
     fail 2 "--address cannot set both AWC_ADDRESS and AWC_LISTEN_ADDRESS: omit the option, and edit $file"
   fi
   if differs AWC_ADDRESS "$address" && ((!${#card_addresses[@]})) &&
-    grep -s ^AKV_SERVE_ADDRESSES= "$root$serve_settings" | grep -qwF -- "$(setting AWC_ADDRESS)"; then
+    serve_setting AKV_SERVE_ADDRESSES | grep -qwF -- "$(setting AWC_ADDRESS)"; then
     fail 2 "--address would leave the cards at $(setting AWC_ADDRESS): also give the new list of --card-address"
   fi
   if exists "${state:-$config/state}/member.json" && { differs AWC_HOST "$host" || differs AWC_ADDRESS "$address"; }; then
@@ -295,6 +294,9 @@ check_options() {
   [[ $purge == 0 || $action == uninstall ]] || fail 2 "--purge requires uninstall"
   if [ -z "$plain_tcp" ] && is_our_file "$(plain_tcp_drop_in akv-serve.service)"; then plain_tcp=1; fi
   check_number --drain-seconds "$drain_seconds" 0 3600
+  check_env_file "$root$serve_settings"
+  check_env_file "$root$config/awide-cluster.env" allow_export
+  check_env_file "$root$config/exporters.env"
   check_drive_options
   resolve_dirs
   [ "$action" = install ] || return 0
@@ -331,6 +333,8 @@ source "$here/installer/users.sh"
 source "$here/installer/ownership.sh"
 # shellcheck source=deploy/installer/files.sh
 source "$here/installer/files.sh"
+# shellcheck source=deploy/installer/env-files.sh
+source "$here/installer/env-files.sh"
 
 # ---- install ------------------------------------------------------------------------------------------
 # shellcheck source=deploy/installer/programs.sh
@@ -400,7 +404,7 @@ update_setting() {
 # Applies the options to the settings of an earlier installation.
 update_settings() {
   local agent=$agent_config/agent.yaml old_line
-  old_line="^address: $(setting AWC_ADDRESS)( |$)"
+  old_line="^address: +[\"']?$(setting AWC_ADDRESS)[\"']?(\s|$)"
   if differs AWC_ADDRESS "$address" && is_our_file $agent && grep -qE "$old_line" "$root$agent"; then
     mark_outdated akv-agent.service
     act "set address: $address in $agent" sed -i -E "s/$old_line/address: $address\1/" "$root$agent"
@@ -450,17 +454,9 @@ prepare_drives() {
   if [ "$(<"$list")" != "$before" ] || has_unused_drive; then changed=1; fi
 }
 
-# put_setting FILE NAME VALUE: sets one variable, and keeps the rest of the file.
-put_setting() {
-  mkdir -p "$(dirname "$1")"
-  # The second sed expression adds a newline if the file does not end with one.
-  [ ! -e "$1" ] || sed -i -E -e "/^[[:space:]]*(export )?$2=/d" -e "\$a\\" "$1"
-  echo "$2=$3" >>"$1"
-}
-
 # set_serve_setting NAME VALUE: sets a variable in serve.env. An empty VALUE leaves the variable unchanged.
 set_serve_setting() {
-  if [ -z "$2" ] || grep -qsxF "$1=$2" "$root$serve_settings"; then return; fi
+  if [ -z "$2" ] || [ "$(serve_setting "$1")" = "$2" ]; then return; fi
   mark_outdated akv-serve.service
   act "set $1=$2 in $serve_settings" put_setting "$root$serve_settings" "$1" "$2"
 }
@@ -541,7 +537,7 @@ configure_plain_tcp() {
     done
   elif [ "$plain_tcp" = 0 ]; then
     for name in $serve_settings $gateway_settings $config/awide-cluster.env $agent_config/agent.yaml; do
-      ! grep -qsiE '^[^#]*allow.plain.tcp' "$root$name" || say "$name has its own setting for plain TCP: remove it to require TLS"
+      ! grep -qsiE '^[^#;]*allow.plain.tcp' "$root$name" || say "$name has its own setting for plain TCP: remove it to require TLS"
     done
   fi
 }

@@ -263,7 +263,7 @@ install_etcd() {
   local before arguments=("$venv/bin")
   [ -z "$root" ] || return 0
   ((dry_run)) || inherit_etcd
-  if grep -Eqs "^[[:space:]]*(export )?AWC_ETCD_(BINARY=[\"']?/|RUNNER=[\"']?docker)" "$config/awide-cluster.env"; then
+  if [[ $(setting AWC_ETCD_BINARY) == /* || $(setting AWC_ETCD_RUNNER) == docker ]]; then
     return 0 # the settings select another etcd
   fi
   if ((gateway_only)) && [ ! -e "$venv/bin/etcd" ]; then

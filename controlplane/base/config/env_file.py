@@ -14,7 +14,8 @@ from controlplane.base.config.errors import ConfigError
 from controlplane.base.files import NotReadableError, read_bounded
 
 MAX_BYTES = 1 << 16
-_ASSIGNMENT = re.compile(r"(?:export )?\s*([A-Za-z_]\w*)\s*=\s*(.*)", re.ASCII)
+_ASSIGNMENT = re.compile(r"(?:export\s+)?([A-Za-z_]\w*)\s*=\s*(.*)", re.ASCII)
+_COMMENTED_VALUE = re.compile(r"""("[^"]*"\s*|'[^']*'\s*|[^"']*\s|)#.*""")
 
 
 def read_env_file(path: Path) -> dict[str, str]:
@@ -24,7 +25,7 @@ def read_env_file(path: Path) -> dict[str, str]:
         ConfigError: The file is unreadable, a line is malformed, or a key is set twice.
     """
     try:
-        text = read_bounded(path, MAX_BYTES).decode("utf-8")
+        text = read_bounded(path, MAX_BYTES).decode("utf-8-sig")
     except FileNotFoundError:
         return {}
     except NotReadableError as error:
@@ -42,6 +43,11 @@ def read_env_file(path: Path) -> dict[str, str]:
         key, value = assignment.groups()
         if key in values:
             raise ConfigError(location, [f"{key} is set twice; keep one of the lines"])
+        if _COMMENTED_VALUE.fullmatch(value):
+            problem = (
+                f"{key} has a comment, which systemd reads as part of the value; move it to its own line"
+            )
+            raise ConfigError(location, [problem])
         try:
             (values[key],) = shlex.split(value) if value.startswith(("'", '"')) else [value]
         except ValueError:

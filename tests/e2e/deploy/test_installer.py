@@ -169,6 +169,43 @@ def test_single_server_keeps_its_drives_and_settings_when_it_joins(root: Path, t
     assert (root / "var/lib/akv/drives.json").read_text() == drives
 
 
+def test_serve_env_is_read_as_systemd_reads_it(root: Path, tmp_path: Path) -> None:
+    common = ("--root", root, "--venv", VENV)
+    assert run(*common, "--group", "gpu", "--capacity", "16M", drive_file(tmp_path / "card")).returncode == 0
+    settings = root / "etc/akv/serve.env"
+    for text in (
+        "AKV_SERVE_GROUP=gpu\n#AKV_SERVE_FLAGS=--no-drives\n ; AKV_SERVE_OPTIONS=--no-drives\n",
+        "\ufeff# It's mine.\r\n\t AKV_SERVE_GROUP = gpu \r\n",
+        "AKV_SERVE_GROUP=other\nAKV_SERVE_FLAGS=--no-drives\nAKV_SERVE_FLAGS=\nAKV_SERVE_GROUP='gpu'",
+        'AKV_SERVE_OPTIONS="--workers 2\n  --metrics 127.0.0.1:1"\nAKV_SERVE_GROUP=g\\\npu\n',
+    ):
+        settings.write_text(text, encoding="utf-8")
+        assert "nothing to do" in run(*common, "--group", "gpu").stdout, text
+    assert run(*common, "--group", "other").returncode == 0
+    assert settings.read_text().splitlines()[1:] == ['  --metrics 127.0.0.1:1"', "AKV_SERVE_GROUP=other"]
+
+    settings.write_text('AKV_SERVE_OPTIONS="--peers a,b\n  --no-drives"\n')
+    assert "requires drives" in run(*common, "--dwpd", "1").stderr
+
+
+@pytest.mark.parametrize(
+    ("content", "cause"),
+    [
+        (b"\nAKV_SERVE_FLAGS= # --no-drives\n", "serve.env:2: systemd reads this comment"),
+        (b'AKV_SERVE_GROUP="gpu" # ours\n', "serve.env:1: systemd reads this comment"),
+        (b"export AKV_SERVE_GROUP=gpu\n", "serve.env:1: systemd ignores a line that starts with export"),
+        ("AKV_SERVE_GROUP=gpu\n".encode("utf-8-sig"), "serve.env:1: systemd ignores a setting after a byte"),
+        ("AKV_SERVE_GROUP=gpu\n".encode("utf-16"), "serve.env:1: the file is not UTF-8"),
+    ],
+)
+def test_line_that_systemd_would_misread_is_refused(root: Path, content: bytes, cause: str) -> None:
+    (root / "etc/akv").mkdir(parents=True)
+    (root / "etc/akv/serve.env").write_bytes(content)
+    result = run("--root", root, "--venv", VENV)
+    assert result.returncode == 2
+    assert cause in result.stderr
+
+
 def test_rating_is_checked_and_kept(root: Path, tmp_path: Path) -> None:
     common = ("--root", root, "--venv", VENV)
     assert run(*common, "--dwpd", "0.5", "--capacity", "16M", drive_file(tmp_path / "card")).returncode == 0

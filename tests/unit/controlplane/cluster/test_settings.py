@@ -146,6 +146,8 @@ def test_file_syntax(tmp_path: Path) -> None:
         ("AWC_HOST=a\nAWC_HOST=SWORDFISH", "env:2: AWC_HOST is set twice"),
         ("AWC_HOST='SWORDFISH", "env:1: AWC_HOST has misplaced quotes"),
         ("AWC_HOST='a' SWORDFISH", "env:1: AWC_HOST has misplaced quotes"),
+        ("AWC_LOG_DIR=/var/log/adp # SWORDFISH", "env:1: AWC_LOG_DIR has a comment"),
+        ("AWC_HOST='a' # SWORDFISH", "env:1: AWC_HOST has a comment"),
         ("AWC_DHCHAP_SECRET=SWORDFISH", "did you mean AWC_DHCHAP_SECRET_FILE"),
         ("AWC_DHCHAP_SECRET_FILE=SWORDFISH", "is not an absolute path"),
     ],
@@ -155,6 +157,15 @@ def test_bad_line_is_named_without_its_value(tmp_path: Path, text: str, expected
     with pytest.raises(ConfigError, match=expected) as error:
         load_settings(tmp_path, INSECURE)
     assert "SWORDFISH" not in str(error.value)
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["\ufeffAWC_LOG_DIR=/a#b\r\n", "\ufeff# c\n; d\n\t AWC_LOG_DIR = /a#b \n", "export\tAWC_LOG_DIR='/a#b'"],
+)
+def test_other_spellings_give_the_same_setting(tmp_path: Path, text: str) -> None:
+    (tmp_path / "awide-cluster.env").write_text(text, encoding="utf-8")
+    assert str(load_settings(tmp_path, INSECURE).log_dir) == "/a#b"
 
 
 def test_special_or_oversized_settings_file_is_rejected(tmp_path: Path) -> None:
