@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import math
+import os
 from collections.abc import Mapping
 from dataclasses import dataclass, fields
-from pathlib import Path
 from typing import Any
 
 from akv_client.client import Client, connect
@@ -17,6 +17,31 @@ DEFAULT_CHECKPOINT_INTERVAL = 1024
 """Tokens between periodic checkpoints, before rounding up to whole chunks."""
 VLLM_STAGING_BYTES = 512 << 20
 """The default of `staging_bytes` in each of vLLM's workers."""
+
+_SECRET_BYTES = 32
+_MAX_SECRET_FILE_CHARACTERS = 4096
+
+
+def read_secret_file(path: str | os.PathLike[str]) -> bytes:
+    """Return the namespace's secret that a file holds in hexadecimal.
+
+    Raises:
+        OSError: The file cannot be read.
+        ValueError: The file holds something else. The message does not quote the file.
+    """
+    try:
+        with open(path, encoding="utf-8-sig") as file:
+            secret = bytes.fromhex(file.read(_MAX_SECRET_FILE_CHARACTERS).strip())
+    except UnicodeDecodeError:
+        raise ValueError(f"the secret file {path} is not UTF-8 text; save it as UTF-8") from None
+    except ValueError:
+        secret = b""
+    if len(secret) != _SECRET_BYTES:
+        raise ValueError(
+            f"the secret file {path} must contain only the namespace's secret, as {2 * _SECRET_BYTES} "
+            "hexadecimal digits without a name, quotes or comments"
+        )
+    return secret
 
 
 def _check_option(name: str, value: Any, default: object) -> None:
@@ -93,7 +118,7 @@ class ConnectorOptions:
             OSError: `secret_file` cannot be read.
             ValueError: The namespace or the secret is invalid.
         """
-        secret = bytes.fromhex(Path(self.secret_file).read_text()) if self.secret_file else None
+        secret = read_secret_file(self.secret_file) if self.secret_file else None
         tcp = {"host": "localhost", "port": self.port} if self.port else {}
         return connect(
             self.socket,

@@ -11,6 +11,7 @@ from typing import Annotated
 
 import akv_client
 import typer
+from akv_client.connector_options import read_secret_file
 
 from akv.cli.commands.errors import exit_on_error
 from akv.cli.commands.options import (
@@ -72,7 +73,7 @@ def replay(  # noqa: PLR0913
     Exit codes: 0 success, 1 a block was wrong, 2 could not run, 3 reads or writes failed.
     """
     workload = load_workload(trace, requests, concurrency).requests
-    secret = _read_secret(secret_file) if secret_file else None
+    secret = read_secret_file(secret_file) if secret_file else None
     with akv_client.connect(
         socket if host else find_gateway(socket, directory),
         namespace=namespace,
@@ -95,13 +96,6 @@ def replay(  # noqa: PLR0913
     summary = replayer.totals.summary(block_bytes) | {"expected_hit_ratio": expected}
     print(json.dumps(summary, indent=2) if as_json else _SUMMARY.format_map(summary))
     sys.exit(_exit_code(replayer.totals, allow_evictions=allow_evictions))
-
-
-def _read_secret(path: Path) -> bytes:
-    try:
-        return bytes.fromhex(path.read_text(encoding="ascii"))
-    except ValueError:
-        raise ValueError(f"{path} must contain the namespace's secret as 64 hexadecimal digits") from None
 
 
 def _exit_code(totals: ReplayStats, *, allow_evictions: bool) -> int:

@@ -126,7 +126,9 @@ Secret Secret::load(const std::string& path) {
   if ((status.st_mode & (S_IWGRP | S_IRWXO)) != 0)
     throw std::invalid_argument(path + " is open to other users; chmod 600 it");
   std::string text;
-  file >> std::setw(kMaxSecretText) >> text;
+  constexpr std::string_view byte_order_mark = "\xEF\xBB\xBF";
+  file >> std::setw(kMaxSecretText + byte_order_mark.size()) >> text;
+  if (text.starts_with(byte_order_mark)) text.erase(0, byte_order_mark.size());
   try {
     return parse(text);
   } catch (const std::invalid_argument& error) {

@@ -27,6 +27,7 @@ from akv_client.attach.engines import (
 )
 from akv_client.attach.folder import PROGRAM
 from akv_client.compat.releases import check_release
+from akv_client.connector_options import read_secret_file
 
 EXIT_REFUSED = 2
 LLM_ARGUMENT = (
@@ -46,7 +47,18 @@ print(next((found.version for found in importlib.metadata.distributions(name=sys
 """
 # The client has no dependencies, so YAML is parsed in a subprocess. The environments of both engines and of
 # `akv` have PyYAML.
-_YAML_TO_JSON = "import json, sys, yaml; print(json.dumps(yaml.safe_load(sys.stdin), default=str))"
+_YAML_TO_JSON = """\
+import json, sys, yaml
+try:
+    with open(sys.argv[1], encoding="utf-8") as file:
+        print(json.dumps(yaml.safe_load(file), default=str))
+except OSError as error:
+    sys.exit(error.strerror)
+except UnicodeDecodeError:
+    sys.exit("it is not UTF-8 text; save it as UTF-8")
+except yaml.YAMLError as error:
+    sys.exit(" ".join(str(error).replace(f' in "{file.name}",', " in").split()))
+"""
 
 
 def prepare_command(
@@ -83,17 +95,22 @@ def _read_config(path: Path, python: Sequence[str]) -> dict[str, Any]:
     problem = f"cannot read the --config file {path}"
     try:
         parser = subprocess.run(
-            [*python, "-c", _YAML_TO_JSON],
-            input=path.read_bytes(),
+            [*python, "-c", _YAML_TO_JSON, path],
+            stdin=subprocess.DEVNULL,
             capture_output=True,
+            text=True,
+            errors="replace",
             timeout=_SUBPROCESS_TIMEOUT,
             check=False,
         )
     except (OSError, subprocess.TimeoutExpired) as error:
         raise AttachError(f"{problem}: {error.strerror if isinstance(error, OSError) else error}") from None
-    config = (json.loads(parser.stdout.splitlines()[-1]) or {}) if parser.returncode == 0 else None
+    if parser.returncode != 0:
+        cause = parser.stderr.strip().rpartition("\n")[2]
+        raise AttachError(f"{problem}: {cause}")
+    config = json.loads(parser.stdout.splitlines()[-1]) or {}
     if not isinstance(config, dict):
-        raise AttachError(f"{problem}; it must be a YAML mapping, and {python[0]} must have PyYAML")
+        raise AttachError(f"{problem}; it must be a YAML mapping, with lines of KEY: VALUE")
     return config
 
 
@@ -148,16 +165,23 @@ def check_launch(command: Sequence[str], options: Mapping[str, Any], folder: Pat
         raise AttachError(
             f"{command[0]} was not found; activate {engine.name}'s environment, or give its path"
         )
-    if "secret_file" in options and not os.access(options["secret_file"], os.R_OK):
-        raise AttachError(
-            f"cannot read the secret_file {options['secret_file']}; check its path and its owner"
-        )
+    if "secret_file" in options:
+        _check_secret_file(options["secret_file"])
     paths = [str(folder), os.environ.get("PYTHONPATH", "")]
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, paths))}
     python = _find_interpreter(program, command)
     version = _check_installation(engine, python, environment, folder)
     attached = prepare_command(command, options, python if version else None, version)
     return Launch(program, attached, environment, _describe_changes(command, attached))
+
+
+def _check_secret_file(path: str) -> None:
+    try:
+        read_secret_file(path)
+    except OSError:
+        raise AttachError(f"cannot read the secret_file {path}; check its path and its owner") from None
+    except ValueError as error:
+        raise AttachError(str(error)) from None
 
 
 def _describe_changes(command: Sequence[str], attached: Sequence[str]) -> str | None:

@@ -215,6 +215,16 @@ def test_the_derivation_of_the_controller_secret_is_fixed(tmp_path: Path) -> Non
     assert akv_nvme("derive-ctrl-key", "--dhchap-secret-file", file) == expected
 
 
+def test_a_byte_order_mark_and_whitespace_do_not_change_a_secret(tmp_path: Path) -> None:
+    secret = encode_secret(os.urandom(64), 3).strip()
+    files = [
+        write_private(tmp_path / "clean", secret),
+        write_private(tmp_path / "edited", f"\ufeff{secret} \r\n"),
+    ]
+    clean, edited = (akv_nvme("derive-ctrl-key", "--dhchap-secret-file", file) for file in files)
+    assert clean == edited
+
+
 def test_generated_secrets_have_the_format_of_nvme_cli() -> None:
     for text in (generate(), new_card_key()):
         key = base64.b64decode(text.split(":")[2])[:32]

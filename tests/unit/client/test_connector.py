@@ -5,9 +5,10 @@ import os
 import subprocess
 import sys
 from dataclasses import dataclass, field
+from pathlib import Path
 
 import pytest
-from akv_client.connector_options import ConnectorOptions
+from akv_client.connector_options import ConnectorOptions, read_secret_file
 from akv_client.identity.keys import fingerprint, part_key
 
 
@@ -62,3 +63,29 @@ def test_fingerprint_covers_fields_that_a_repr_omits() -> None:
 def test_invalid_option_is_named(name: str, value: object) -> None:
     with pytest.raises(ValueError, match=name):
         ConnectorOptions.parse({name: value})
+
+
+@pytest.mark.parametrize("text", ["{}", "{}\n", "\ufeff{}\r\n", "\n  {} \t\n\n", "{}\u00a0\n"])
+@pytest.mark.parametrize("digits", ["5a" * 32, "5A" * 32, "5a " * 32])
+def test_every_spelling_of_a_secret_file_gives_the_same_secret(
+    tmp_path: Path, text: str, digits: str
+) -> None:
+    (tmp_path / "secret").write_text(text.format(digits), encoding="utf-8")
+    assert read_secret_file(tmp_path / "secret") == b"Z" * 32
+
+
+@pytest.mark.parametrize(
+    ("content", "cause"),
+    [
+        (("5a" * 32).encode("utf-16"), "not UTF-8 text"),
+        (b'"%s"' % (b"5a" * 32), "quotes"),
+        (b"# chat\n" + b"5a" * 32, "comments"),
+        (b"5a" * 31, "64 hexadecimal digits"),
+        (b"", "64 hexadecimal digits"),
+    ],
+)
+def test_bad_secret_file_is_named_without_its_content(tmp_path: Path, content: bytes, cause: str) -> None:
+    (tmp_path / "secret").write_bytes(content)
+    with pytest.raises(ValueError, match=f"secret .*{cause}") as error:
+        ConnectorOptions(secret_file=str(tmp_path / "secret")).connect(0)
+    assert "5a5a" not in str(error.value)

@@ -141,11 +141,16 @@ def test_config_file_counts_like_flags(tmp_path: Path) -> None:
     with pytest.raises(AttachError, match="cannot read"):
         prepare_command(["vllm", "serve", "--config", str(path)], {})
     command = ["sglang", "serve", "--config", str(path)]
-    for invalid in ("a: [", "- a"):
-        path.write_text(invalid)
-        with pytest.raises(AttachError, match="must be a YAML mapping"):
+    invalid = {
+        b"port: 1\n\tseed: 2\n": r"character '\\t' that cannot start any token in line 2",
+        b"- a": "must be a YAML mapping",
+        "port: 1".encode("utf-16"): "not UTF-8 text",
+    }
+    for content, cause in invalid.items():
+        path.write_bytes(content)
+        with pytest.raises(AttachError, match=cause):
             prepare_command(command, {})
-    path.write_text("hicache_write_policy: 'write_back'")
+    path.write_text("hicache_write_policy: 'write_back'\r\n", encoding="utf-8-sig")
     with pytest.raises(AttachError, match="--hicache-write-policy in the --config file"):
         prepare_command(command, {})
     assert prepare_command([*command, "--hicache-write-policy", "write_through"], {})
