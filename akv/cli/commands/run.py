@@ -24,12 +24,12 @@ from akv.cli.commands.options import (
     parse_path,
     size_option,
 )
+from akv.cli.launch.client_copies import cached_folder, temporary_folders
 from akv.cli.launch.container import docker_line
 from akv.cli.launch.gateway_socket import choose_gateway, find_gateway, paths_of, warn_if_unreachable
 from akv.cli.launch.server import CacheSpace, provide_gateway
 from controlplane.base.output import ignore_stderr_errors
 from controlplane.base.trusted_paths import make_trusted_directory, resolve_trusted
-from controlplane.gateway.server_paths import user_cache
 from controlplane.server.automatic.client import is_automatic
 from controlplane.server.drives.listing import MIN_CAPACITY
 from controlplane.server.errors import ServerError
@@ -129,14 +129,13 @@ def _lasting_gateway(socket: Path | None, directory: Path | None) -> Path:
 
 def _publish_client() -> Path:
     """Publish the client in the user's cache, or in a private temporary folder if the cache is unusable."""
-    cache = user_cache() / "client"
+    cache = cached_folder()
     try:
         return _publish_in(cache)
     except OSError as error:
-        # Prefer /var/tmp to /tmp, which is cleaned sooner. An engine may import modules at any time.
-        for temporary in filter(None, (os.environ.get("TMPDIR"), "/var/tmp", "/tmp", "/dev/shm")):  # noqa: S108
+        for folder in temporary_folders():
             with suppress(OSError):
-                return _publish_in(_private_folder(Path(temporary)))
+                return _publish_in(_private_folder(folder))
         raise AttachError(
             f"cannot put akv's client into {cache}: {error}; set XDG_CACHE_HOME to another directory"
         ) from None
@@ -149,9 +148,9 @@ def _publish_in(parent: Path) -> Path:
     return publish_client_folder(parent)
 
 
-def _private_folder(temporary: Path) -> Path:
-    """Return this user's folder in `temporary`. Its name is fixed, so that restarts leave only one copy."""
-    folder = resolve_trusted(temporary) / f"akv-client-{os.geteuid()}"
+def _private_folder(name: Path) -> Path:
+    """Create this user's temporary folder. Its name is fixed, so that restarts leave only one copy."""
+    folder = resolve_trusted(name.parent) / name.name
     with suppress(FileExistsError):
         folder.mkdir(0o700)
     status = folder.lstat()
