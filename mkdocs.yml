@@ -53,6 +53,7 @@ nav:
       - operate/cache-stats.md
       - operate/memory.md
       - operate/drives.md
+      - operate/files.md
       - operate/endurance.md
       - operate/cluster.md
       - operate/upgrade.md

@@ -22,6 +22,7 @@ COMMANDS = {
     "verify": "Check akv on running vLLM or SGLang servers.",
     "demo": "Check the cache's behaviour under faults.",
     "replay": "Replay a request trace through a gateway.",
+    "remove": "Delete the files of a stopped cache.",
     "prepare": "Give a service's user access to its files.",
 }
 # Only the systemd units run these commands, so the help omits them.

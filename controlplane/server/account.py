@@ -30,13 +30,13 @@ from controlplane.server.volumes import has_fallocate, has_sockets, state_proble
 HOST_FILE = "serve.host"
 # Holds the version of a state directory. See later_files.py.
 VERSION_FILE = "serve.version"
-_RESERVE_FILE = "akv.reserve"
+RESERVE_FILE = "akv.reserve"
 _RESERVE_BYTES = 1 << 20
 _CLUSTER_GROUP = "awide"
 # The files that softcard/cli/state_dir.cpp creates in the directory of card records.
-_CARD_RECORDS = ("*.card.*", "starting.lock")
+CARD_RECORDS = ("*.card.*", "starting.lock")
 # The files that the server and its gateway create in the runtime directory.
-_RUNTIME_FILES = (
+RUNTIME_FILES = (
     "server.sock",
     "gateway.sock",
     "dataplane.sock",
@@ -75,8 +75,8 @@ def prepare_state(paths: ServerPaths, user: pwd.struct_passwd | None) -> None:
     _is_granted(resolve_trusted(paths.work), user)
     make_trusted_directory(paths.state, service=user)
     if user is not None and paths.runtime == paths.state and _sharing_changes_readers(paths.state, user):
-        _require_only(paths.state, (*_RUNTIME_FILES, *_STATE_FILES, HOST_FILE, VERSION_FILE, _RESERVE_FILE))
-    _keep_reserve(paths.state / _RESERVE_FILE)
+        _require_only(paths.state, (*RUNTIME_FILES, *_STATE_FILES, HOST_FILE, VERSION_FILE, RESERVE_FILE))
+    _keep_reserve(paths.state / RESERVE_FILE)
 
 
 def _keep_reserve(reserve: Path) -> None:
@@ -133,7 +133,7 @@ def prepare_directories(
     if not _is_granted(paths.card_records, user):
         make_trusted_directory(paths.card_records, 0o750)
         if user is not None:
-            _require_only(paths.card_records, _CARD_RECORDS)
+            _require_only(paths.card_records, CARD_RECORDS)
             _grant(paths.card_records, user)
     if user is not None:
         _share_records(paths.card_records, _cluster_gid(user) if for_cluster else user.pw_gid)
@@ -268,7 +268,7 @@ def _share_runtime(runtime: Path, user: pwd.struct_passwd) -> None:
 
     The sticky bit keeps the user from replacing root's files when `runtime` is also the state directory.
     """
-    for name in _RUNTIME_FILES:
+    for name in RUNTIME_FILES:
         with suppress(FileNotFoundError):
             if (runtime / name).lstat().st_uid == 0:  # left by a run without --user
                 (runtime / name).unlink()

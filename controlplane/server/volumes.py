@@ -9,12 +9,14 @@ from __future__ import annotations
 import ctypes
 import errno
 import os
+import re
 import socket
 import stat
 import tempfile
 from contextlib import suppress
 from pathlib import Path
 
+from controlplane.base.files import read_or_empty
 from controlplane.base.trusted_paths import user_name
 
 GROUP_AND_OTHERS = stat.S_IRWXG | stat.S_IRWXO
@@ -47,6 +49,15 @@ def has_direct_io(path: Path) -> bool:
         os.close(os.open(f"/proc/self/fd/{file.fileno()}", os.O_RDONLY | os.O_DIRECT))
         return True
     return False
+
+
+def is_in_memory(path: Path) -> bool:
+    """Return True if an existing file or block device is kept in RAM."""
+    if path.is_block_device():
+        return path.resolve().name.startswith(("ram", "zram"))
+    device = path.stat().st_dev
+    mount = rf"^\d+ \d+ {os.major(device)}:{os.minor(device)} .* - (tmpfs|ramfs) "
+    return re.search(mount, read_or_empty(Path("/proc/self/mountinfo")), re.MULTILINE) is not None
 
 
 def is_private(status: os.stat_result) -> bool:

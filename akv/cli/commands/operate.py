@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import os
 import shlex
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -59,13 +60,23 @@ def status(
 ) -> None:
     """Show the cache's health, fill, hit ratio and read speed, and what needs attention.
 
+    While the server is stopped, show the cache's files and their size instead.
+
     Exit codes: 0 healthy, 1 an alarm is active or a check failed, 2 usage error, 3 the server is unreachable.
     """
-    with _session(context, directory, timeout, as_json=as_json):
+    show_stopped = partial(_show_stopped, directory, as_json=as_json)
+    with _session(context, directory, timeout, as_json=as_json, if_not_running=show_stopped):
         document = fetch_status(context.obj)
         context.obj.show(document, status_text)
     if document["health"] != HEALTHY:
         raise typer.Exit(EXIT_FAILED)
+
+
+def _show_stopped(directory: Path | None, *, as_json: bool) -> None:
+    from akv.cli.commands.stopped_status import print_stopped_status  # noqa: PLC0415 - slow import
+
+    named = directory or os.environ.get(DIRECTORY_VARIABLE)
+    print_stopped_status(Path(named) if named else None, as_json=as_json)
 
 
 def dashboard(
@@ -109,6 +120,10 @@ def clear_namespace(
         namespaces.clear(context, name)
 
 
+class _NotRunningError(CallError):
+    """No server listens on the API socket."""
+
+
 class _ServerSession(Session):
     """A session whose error messages refer to `akv` and its options instead of `clustercli`."""
 
@@ -125,7 +140,12 @@ class _ServerSession(Session):
 
 @contextmanager
 def _session(
-    context: typer.Context, directory: Path | None, timeout: float | None, *, as_json: bool = False
+    context: typer.Context,
+    directory: Path | None,
+    timeout: float | None,
+    *,
+    as_json: bool = False,
+    if_not_running: Callable[[], None] = lambda: None,
 ) -> Iterator[None]:
     """Set `context.obj` to the session that `clustercli` commands expect, and exit if a call fails."""
     try:
@@ -136,6 +156,8 @@ def _session(
         )
         yield
     except CallError as error:
+        if isinstance(error, _NotRunningError):
+            if_not_running()
         typer.echo(escape_controls(f"akv: {error}"), err=True)
         raise typer.Exit(error.exit_code) from None
 
@@ -154,7 +176,7 @@ def _find_api_socket(directory: Path | None) -> Path:
             return socket
     for paths in (default_paths(), SYSTEM_PATHS):
         _refuse_gateway_without_api(paths)
-    raise CallError(
+    raise _NotRunningError(
         "found no running server of this user or of root. The server of `akv run` stops after its last "
         "engine, and keeps the blocks. Start `akv serve` (if installed, with systemctl), or pass its --dir. "
         "For a cluster, run this as root on a cluster host",
@@ -179,7 +201,7 @@ def _require_reachable(socket: Path) -> None:
             EXIT_UNREACHABLE,
         )
     if error is not None:
-        raise CallError(
+        raise _NotRunningError(
             f"cannot connect to {socket} ({error.strerror or error}); start `akv serve`, or pass its --dir",
             EXIT_UNREACHABLE,
             transient=True,

@@ -44,13 +44,16 @@ def find_unused_copies() -> list[Path]:
         for file in Path("/proc").glob(f"[0-9]*/{name}") if copies else ():
             with suppress(OSError):
                 content = file.read_bytes()
-                copies = [copy for copy in copies if os.fsencode(_tail(copy)) not in content]
+                copies = [
+                    copy for copy in copies if not _is_named(copy, content, is_mount=name == "mountinfo")
+                ]
     return copies
 
 
-def _tail(copy: Path) -> str:
-    """Return the end of a copy's path. The source of a mount is relative to its file system."""
-    return str(Path(*copy.resolve().parts[-3:]))
+def _is_named(copy: Path, content: bytes, *, is_mount: bool) -> bool:
+    # The source of a mount is relative to its file system, so only the end of the path is certain.
+    paths = [Path(copy.parent.name, copy.name)] if is_mount else [copy, copy.resolve()]
+    return any(os.fsencode(path) in content for path in paths)
 
 
 def remove_copies(copies: Sequence[Path]) -> None:

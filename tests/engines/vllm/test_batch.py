@@ -48,7 +48,7 @@ def test_batch_warms_a_cache_that_another_machine_serves(models: Path, short_pat
     command = python_module("akv.cli", *warm, vllm, "run-batch", *files, "--model", models / "llama", *flags)
     with Program(command, env=os.environ | variables) as batch:
         assert batch.wait_exit(START_TIMEOUT) == 0, batch.tail()
-    copy = ["flock", source / "serve.lock", "cp", source / "akv.card", drive]
+    copy = ("flock", source / "serve.lock", "cp", source / "akv.card", drive)
     subprocess.run(copy, check=True, timeout=START_TIMEOUT)
     shutil.rmtree(source)
     lines = map(json.loads, (short_path / "replies.jsonl").read_text().splitlines())

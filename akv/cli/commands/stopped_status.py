@@ -1,0 +1,78 @@
+"""What `akv status` shows while no server runs (docs/operate/files.md)."""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from clustercli.output import escape_document
+from clustercli.render.traffic import Document
+from controlplane.base.units import format_bytes
+from controlplane.gateway.server_paths import DIRECTORY_VARIABLE, ServerPaths, default_paths
+from controlplane.server.errors import ServerError
+from controlplane.server.stopped_cache import StoredDrive, default_directories, find_drives, lock_stopped
+
+
+def print_stopped_status(directory: Path | None, *, as_json: bool) -> None:
+    """Print the caches in `directory`, or in the default directories. Print nothing if a server may run."""
+    document = _document([ServerPaths.inside(directory)] if directory else default_directories())
+    if document is not None:
+        print(json.dumps(document, indent=2) if as_json else _text(escape_document(document)))
+
+
+def _document(directories: Sequence[ServerPaths]) -> Document | None:
+    try:
+        with lock_stopped(directories[0]):
+            pass  # Release the lock before the drives are read, which would delay a server's start.
+    except ServerError:
+        return None
+    caches = []
+    for paths in directories:
+        with suppress(ServerError):
+            if drives := find_drives(paths):
+                is_own = paths == directories[0]
+                documents = [drive_document(drive) for drive in drives]
+                caches.append({"directory": str(paths.state), "own": is_own, "drives": documents})
+    return {"health": "stopped", "caches": caches}
+
+
+def drive_document(drive: StoredDrive) -> Document:
+    return {
+        "path": str(drive.path),
+        "bytes": drive.bytes,
+        "in_memory": drive.in_memory,
+        "device": drive.is_device,
+        "current": drive.is_current,
+    }
+
+
+def _text(status: Document) -> str:
+    sections = [f"Health:     {status['health']}"]
+    for cache in status["caches"]:
+        title = "Cache" if cache["own"] else "Cache of another host name or an earlier release"
+        lines = [
+            f"{title} in {cache['directory']}:",
+            *(f"  {drive_text(drive)}" for drive in cache["drives"]),
+        ]
+        lines.append(f"To remove it: {remove_command(cache['directory'])}")
+        sections.append("\n".join(lines))
+    if not status["caches"]:
+        sections.append("No cache was found.")
+    return "\n\n".join(sections)
+
+
+def drive_text(drive: Document) -> str:
+    if drive["bytes"] is None:
+        return f"{drive['path']}: missing or unreadable"
+    place = "on a block device" if drive["device"] else "on disk"
+    text = f"{drive['path']}: {format_bytes(drive['bytes'])} {'in RAM' if drive['in_memory'] else place}"
+    return text if drive["current"] else f"{text}, from an earlier run"
+
+
+def remove_command(directory: str) -> str:
+    is_default = directory == str(default_paths().state) and not os.environ.get(DIRECTORY_VARIABLE)
+    return "akv remove" if is_default else f"akv remove --dir {shlex.quote(directory)}"
