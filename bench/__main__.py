@@ -24,6 +24,7 @@ from bench.suites import (
     peers_disk,
     peers_memory,
     restore,
+    saved_prefill,
     scheduler_cpu,
     serving,
     sglang_ttft,
@@ -49,6 +50,7 @@ SUITES: dict[str, Callable[[Options, Result], None]] = {
     "failures": failures.run,
     "vllm-ttft": vllm_ttft.run,
     "sglang-ttft": sglang_ttft.run,
+    "saved-prefill": saved_prefill.run,
     "scheduler-cpu": scheduler_cpu.run,
     "serving": serving.run,
     "shared-prefix": shared_prefix.run,
@@ -56,7 +58,8 @@ SUITES: dict[str, Callable[[Options, Result], None]] = {
 _GROUPS = {"peers": ["peers-disk", "peers-memory"]}
 # The simulations and predictions, with the functions that render their tables. A repeat uses another seed.
 _SIMULATIONS = {"agents": agents_report.tables, "size": size.table}
-_SLOW = {*_SIMULATIONS, "serving", "vllm-ttft", "sglang-ttft"}  # These have fewer repeats by default.
+# These have fewer repeats by default.
+_SLOW = {*_SIMULATIONS, "serving", "vllm-ttft", "sglang-ttft", "saved-prefill"}
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

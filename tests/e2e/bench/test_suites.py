@@ -18,6 +18,7 @@ _NEED_DOWNLOADS = (
     "failures",
     "vllm-ttft",
     "sglang-ttft",
+    "saved-prefill",
     "serving",
     "scheduler-cpu",
 )
