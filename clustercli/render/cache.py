@@ -12,14 +12,15 @@ from controlplane.base.units import format_bytes
 
 
 def namespaces_table(document: dict[str, Any]) -> RenderableType:
-    headings = ("name", "on the cards", "last cleared", "gateways with clients", "gateways behind")
+    headings = ("name", "on the cards", "last cleared", "gateways with clients", "gateways behind", "models")
     table = new_table("namespaces", headings)
     for namespace in document["namespaces"]:
         cleared = time_text(namespace["cleared"]) or "-"
         counts = (
             "unknown" if n is None else str(n) for n in (namespace["gateways"], namespace["gateways_behind"])
         )
-        table.add_row(namespace["name"], _stored_text(namespace), cleared, *counts)
+        models = (f"{use['model']}, last used {time_text(use['last_used'])}" for use in namespace["models"])
+        table.add_row(namespace["name"], _stored_text(namespace), cleared, *counts, "\n".join(models) or "-")
     notes = []
     if document["unnamed_bytes"]:
         size = format_bytes(document["unnamed_bytes"])

@@ -27,7 +27,7 @@ _POLL_SECONDS = 0.5
 async def list_namespaces(
     gateway: Gateway, discovery: Discovery | None, stored: Iterable[str] = ()
 ) -> dict[str, pb.CacheNamespace]:
-    """Return the namespaces that have a client, were cleared or are in `stored`, by name.
+    """Return the namespaces that have a client, had an engine, were cleared or are in `stored`, by name.
 
     Raises:
         Unavailable: The dataplane does not answer.
@@ -42,8 +42,10 @@ async def list_namespaces(
     in_use = {state.name: state.generation for state in status.namespace_states}
     for name, generation in in_use.items():
         namespaces.setdefault(name, pb.CacheNamespace(name=name, generation=generation))
-    for name in stored:
+    for name in (*stored, *(use.namespace for use in status.model_uses)):
         namespaces.setdefault(name, pb.CacheNamespace(name=name))
+    for use in status.model_uses:
+        namespaces[use.namespace].models.append(use)
     for name, namespace in namespaces.items():
         namespace.gateways = int(name in in_use)
         namespace.gateways_behind = 0

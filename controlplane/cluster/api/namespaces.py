@@ -169,6 +169,7 @@ class NamespaceAdmin:
 
 def _message(record: NamespaceRecord, reports: pb.ReportSummary) -> pb.CacheNamespace:
     namespace = pb.CacheNamespace(name=record.name, generation=record.generation, cleared=record.cleared)
+    namespace.models.extend(use for use in reports.model_uses if use.namespace == record.name)
     if reports.complete:
         gateways = reports.namespaces[record.name].gateways
         namespace.gateways = sum(gateways.values())

@@ -215,11 +215,16 @@ def test_page_and_command_show_the_numbers_of_a_replay(cluster: LocalCluster, pa
             replayer.serve(keys)
         with cluster.gateway.connect("filler", timeout=60) as filler:
             store_blocks(filler, 160, 1 << 20)
-        expected = [blocks, hits * block_bytes, (blocks - hits) * block_bytes]
-        wait_until(lambda: replayed_totals() == expected, f"the history to sum to {expected}", 120, every=1.0)
+
+        def expected() -> list[int]:
+            # The gateway may copy a popular prefix to another card.
+            copied = cluster.gateway.status().namespaces[HOSTILE_NAMESPACE].counters["bytes_copied"]
+            return [blocks, hits * block_bytes, (blocks - hits) * block_bytes + copied]
+
+        wait_until(lambda: replayed_totals() == expected(), "the history to add up", 120, every=1.0)
 
         series = {row["name"]: row for row in query(cluster, "stats")["namespaces"]}[HOSTILE_NAMESPACE]
-        assert [series["total"][field] for field in ("blocks", "read_bytes", "written_bytes")] == expected
+        assert [series["total"][field] for field in ("blocks", "read_bytes", "written_bytes")] == expected()
 
         ratio, table = f"{hits / blocks:.1%}", cli(cluster, "stats").stdout
         assert re.search(rf"{re.escape(HOSTILE_NAMESPACE)} +{ratio} ", table)

@@ -50,7 +50,7 @@ def test_restart_names_what_changed_and_prices_restores_with_the_earlier_rate(
     prompt = new_prompt()
     with akv_run("first", models / "llama", short_path) as server:
         server.complete(prompt)
-        wait_until(lambda: list(short_path.rglob("engines.json")), "the history")
+        wait_until(lambda: "llama" in akv_output(short_path, "namespace", "list"), "the model's use")
         server.wait_idle()
 
     with akv_run("other-dtype", models / "llama", short_path, dtype="bfloat16") as server:

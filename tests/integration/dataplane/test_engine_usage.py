@@ -3,6 +3,7 @@
 import logging
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 from akv_client import Client
@@ -49,8 +50,8 @@ def measured_cost() -> PrefillCost:
     ("has_peers", "from_cards"), [(False, {"drives": 500}), (True, {"drives": 200, "peers": 300})]
 )
 def test_tokens_are_counted_by_source(tmp_path: Path, has_peers: bool, from_cards: dict[str, int]) -> None:
-    settings = {"storage_devices": [], "dynamic_devices": True, "cluster_hostname": None} if has_peers else {}
-    with Dataplane(tmp_path, **settings) as dataplane, dataplane.client("chat") as client:
+    peers: dict[str, Any] = {"storage_devices": [], "dynamic_devices": True, "cluster_hostname": None}
+    with Dataplane(tmp_path, **peers if has_peers else {}) as dataplane, dataplane.client("chat") as client:
         run_prompt(start_engine(client))
         expected = {"engine": 100, "memory": 100, "computed": 300} | from_cards
         wait_until(lambda: exported(dataplane, "namespace_prompt_tokens_total") == expected, "the tokens")

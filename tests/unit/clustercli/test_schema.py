@@ -36,7 +36,10 @@ TOTAL = cache_pb2.TrafficTotals(
     saved_prefill_seconds=1,
 )
 ENGINES = cache_pb2.EngineGroup(
-    models=["m"], hosts=["h"], differing_parts=["p"], state=cache_pb2.EngineState(changes=[{}])
+    models=["m"],
+    hosts=["h"],
+    differing_parts=["p"],
+    state=cache_pb2.EngineState(changes=[cache_pb2.EngineChange()]),
 )
 SERIES = cache_pb2.TrafficSeries(current=RATES, history=[RATES], total=TOTAL)
 DOCUMENTS: dict[str, dict[str, Any]] = {

@@ -232,3 +232,17 @@ async def test_a_forward_that_times_out_gets_a_new_channel_and_cancels_no_other(
     finally:
         await reports.close()
         await leader.stop(None)
+
+
+async def test_a_namespace_lists_the_last_use_of_each_model_on_any_gateway(hosts: Hosts) -> None:
+    leader, follower = hosts
+    await leader.lead(follower)
+    times = {"old llama": ("llama", 100), "qwen": ("qwen", 200), "llama": ("llama", 300)}
+    uses = {
+        name: pb.ModelUse(namespace="chat", model=model, last_used=at) for name, (model, at) in times.items()
+    }
+    await follower.report(namespaces={"chat": ""}, model_uses=[uses["qwen"], uses["old llama"]])
+    other = pb.ReportGatewayRequest(gateway_id=str(uuid4()), model_uses=[uses["llama"]])
+    await follower.stub.ReportGateway(other, timeout=SECONDS)
+    [listed] = (await follower.namespaces()).namespaces
+    assert list(listed.models) == [uses["llama"], uses["qwen"]]

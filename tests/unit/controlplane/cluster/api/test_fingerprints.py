@@ -83,3 +83,18 @@ def test_invented_fingerprints_are_bounded_and_hide_no_other_namespace() -> None
     assert traffic["gateway_count"] == 80
     assert len(traffic["engine_groups"]) == MAX_LISTED
     assert traffic["unlisted_engine_groups"] == MAX_ANNOUNCEMENTS - MAX_LISTED
+
+
+def test_states_of_replicas_add_up_and_an_invalid_state_is_ignored() -> None:
+    def replica(**state: object) -> bytes:
+        return encode_announcement({"llama": {"weights": "00000001"}}, state)
+
+    change = {"name": "dtype", "before": "float16", "after": "bfloat16"}
+    cold = replica(kv_bytes=100, min_tokens=128, short_prompts=2, changes=[change])
+    [group] = shown(report(1, chat=[cold, cold]), report(2, chat=[cold]))["engine_groups"]
+    expected = {"kv_bytes": 300, "min_tokens": 128, "short_prompts": 6, "unrepeated_prompts": 0}
+    assert group["state"] == expected | {"changes": [change]}
+
+    for invalid in (replica(kv_bytes=-1), replica(kv_bytes=1, changes=[change | {"after": "\x1b[2J"}])):
+        [group] = shown(report(1, chat=[invalid]))["engine_groups"]
+        assert (group["engines"], group["state"]["kv_bytes"]) == (1, 0)
