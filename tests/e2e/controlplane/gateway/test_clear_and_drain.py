@@ -244,7 +244,7 @@ def test_stopping_a_drained_card_loses_only_idle_dialogs(cluster: LocalCluster) 
         assert any(first.match_prefix(list(dialog)) < len(dialog) for dialog in idle)
 
 
-def test_the_list_shows_the_bytes_of_idle_namespaces_until_a_clear_or_a_prune(cluster: LocalCluster) -> None:
+def test_the_list_shows_the_bytes_of_idle_namespaces_until_a_clear_or_a_prune() -> None:
     def wait_for_mib(name: str, used: int, cleared: int) -> None:
         def sizes() -> list[tuple[int, int]]:
             rows = query(cluster, "namespace", "list")["namespaces"]
@@ -253,14 +253,15 @@ def test_the_list_shows_the_bytes_of_idle_namespaces_until_a_clear_or_a_prune(cl
 
         cluster.wait_until(lambda: sizes() == [(used, cleared)], f"the sizes of {name}")
 
-    for name in ("sized", "pruned"):
-        with cluster.gateway.connect(name) as client:
-            for _ in range(6):
-                store_blocks(client, 1, 1 << 20)
-        wait_for_mib(name, 6, 0)
-    query(cluster, "namespace", "clear", "sized")
-    wait_for_mib("sized", 0, 6)
-    wait_listed(cluster, "pruned", gateways=0)
-    query(cluster, "namespace", "prune", "--yes")
-    wait_for_mib("pruned", 0, 6)
-    wait_for_mib("sized", 0, 6)
+    with LocalCluster(cards=2, hosts=1, gateways=1, settings=SETTINGS) as cluster:
+        for name in ("sized", "pruned"):
+            with cluster.gateway.connect(name) as client:
+                for _ in range(6):
+                    store_blocks(client, 1, 1 << 20)
+            wait_for_mib(name, 6, 0)
+        query(cluster, "namespace", "clear", "sized")
+        wait_for_mib("sized", 0, 6)
+        wait_listed(cluster, "pruned", gateways=0)
+        query(cluster, "namespace", "prune", "--yes")
+        wait_for_mib("pruned", 0, 6)
+        wait_for_mib("sized", 0, 6)
