@@ -41,7 +41,7 @@ from controlplane.server.spare import remove_moved_parts
 from controlplane.server.volumes import is_in_memory
 
 # The files in `ServerPaths.work` that describe the cards, or the engines that have used them.
-_WORK_FILES = ("baseline.json", "engines.json", PLAN_FILE, "wear.json")
+_WORK_FILES = ("baseline.json", "engines.json", "namespace_names", PLAN_FILE, "wear.json")
 _POLL_SECONDS = 0.1
 
 
