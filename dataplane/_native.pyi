@@ -175,6 +175,8 @@ class NamespaceTable:
         """
     def set_histories(self, histories: dict[str, str]) -> None:
         """Replace the replies to a STATS request for a namespace's history, by namespace."""
+    def take_departed(self) -> list[tuple[str, bytes]]:
+        """Return the namespace and the announcement of each session that has closed since the last call."""
     def status(self) -> list[NamespaceStatus]:
         """Return the namespaces that have a session."""
     def take_opened(self) -> set[str]:

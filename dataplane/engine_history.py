@@ -10,7 +10,7 @@ import asyncio
 import json
 import time
 from collections import Counter, defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
@@ -78,35 +78,35 @@ class EngineHistory:
         try:
             await run_periodically(self._update, _POLL_SECONDS)
         finally:
+            self._collect()
             self._save()
 
     async def _update(self) -> None:
-        running = list(self._connected_engines())
+        known = {engine.key for engine in self._engines}
         was_running = self._running
-        self._running = {engine.key for engine in running}
-        if running:
-            self._engines = _most_recent([*running, *self._engines])
+        self._collect()
         self._publish()
-        if self._running != was_running or self._next_save.expired:
+        has_news = self._running != was_running or known != {engine.key for engine in self._engines}
+        if has_news or self._next_save.expired:
             self._next_save = Deadline(_SAVE_SECONDS)
             await asyncio.to_thread(self._save)
 
-    def _connected_engines(self) -> Iterable[_Engine]:
+    def _collect(self) -> None:
+        connected = [(each.name, text) for each in self._namespaces.status() for text in each.announcements]
+        running = list(self._storing_engines(connected))
+        departed = list(self._storing_engines(reversed(self._namespaces.take_departed())))
+        self._running = {engine.key for engine in running}
+        if running or departed:
+            self._engines = _most_recent([*running, *departed, *self._engines])
+
+    def _storing_engines(self, announcements: Iterable[tuple[str, bytes]]) -> Iterator[_Engine]:
         now = time.time()
-        for namespace in self._namespaces.status():
-            for text in namespace.announcements:
-                for model, parts, state in parse_engines(text):
-                    if state.has_stored:
-                        digests = dict(part.split("=") for part in parts.split())
-                        yield _Engine(
-                            namespace.name,
-                            model,
-                            now,
-                            namespace.generation,
-                            digests,
-                            state.settings,
-                            state.prefill,
-                        )
+        for namespace, text in announcements:
+            generation = self._namespaces.generation(namespace)
+            for model, parts, state in parse_engines(text):
+                if state.has_stored:
+                    digests = dict(part.split("=") for part in parts.split())
+                    yield _Engine(namespace, model, now, generation, digests, state.settings, state.prefill)
 
     def _publish(self) -> None:
         # The blocks of an earlier generation were cleared, so their engines explain nothing.

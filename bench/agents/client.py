@@ -135,9 +135,9 @@ class SimulatedClient:
     def allocate(self, size: int) -> Region:
         return Region(memoryview(bytearray(size)))
 
-    def announce(self, fingerprints: Mapping[str, Mapping[str, str]]) -> None:
+    def announce(self, fingerprints: Mapping[str, Mapping[str, str]], state: object) -> None:
         for parts in fingerprints.values():
-            if parts not in self._cards.fingerprints:
+            if "weights" in parts and parts not in self._cards.fingerprints:
                 self._cards.fingerprints.append(parts)
 
     def count_misses(self, reason: object, keys: int) -> None:
@@ -145,6 +145,15 @@ class SimulatedClient:
 
     def count_restored_tokens(self, tokens: int) -> None:
         """Do nothing, like `count_misses`."""
+
+    def count_prompt_tokens(self, tokens: object) -> None:
+        """Do nothing, like `count_misses`."""
+
+    def count_saved_prefill(self, seconds: float) -> None:
+        """Do nothing, like `count_misses`."""
+
+    def engine_history(self, *, timeout: float) -> list[object]:
+        return []
 
     def _is_stored(self, key: bytes) -> bool:
         return key in self._gateway.memory or bool(self._gateway.holder(key))

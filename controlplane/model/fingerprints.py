@@ -141,7 +141,12 @@ def _merge(members: Sequence[tuple[str, Announcement]]) -> EngineGroup:
 
 def _differing_parts(group: EngineGroup, groups: Iterable[EngineGroup]) -> list[str]:
     replicas = (other for other in groups if _is_same_model(group, other))
-    return sorted({name for other in replicas for name, _ in group.parts.items() ^ other.parts.items()})
+    differing: set[str] = set()
+    for other in replicas:
+        # An engine that has not hashed its checkpoint yet announces no weights.
+        unknown = {"weights"} - (group.parts.keys() & other.parts.keys())
+        differing |= {name for name, _ in group.parts.items() ^ other.parts.items()} - unknown
+    return sorted(differing)
 
 
 def _is_same_model(one: EngineGroup, other: EngineGroup) -> bool:

@@ -57,9 +57,8 @@ def check_useless_traffic(server: Server, directory: Path, min_tokens: int) -> N
     instructions = new_prompt()
     for timestamp in range(10):
         server.complete([*instructions[:20], timestamp, *instructions[20:]])
-    screen = wait_for_note(directory, "no-repeats")
-    assert "10 prompts of" in screen
-    assert "timestamp" in screen
+    wait_until(lambda: "10 prompts of" in cache_notes(directory).get("no-repeats", ""), "all prompts")
+    assert "timestamp" in wait_for_note(directory, "no-repeats")
 
 
 def _wait_for_equal_counts(directory: Path, counts: EngineCounts) -> dict[str, Any]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -52,9 +51,9 @@ def remove(
     others = [other for other in defaults if other.state != paths.state and _has_cache(other)]
     with lock_stopped(paths):
         removal = Removal.plan(paths)
-    # The engines of other caches may be on other hosts, or in containers that will start again.
-    is_mistyped = directory is not None and not os.path.exists(paths.work) and not removal.inodes
-    copies = [] if others or is_mistyped else find_unused_copies()
+    # All caches share the copies. The engines of the other caches may be on other hosts, or in containers
+    # that will start again.
+    copies = [] if others or directory else find_unused_copies()
     messages = sys.stderr if as_json else sys.stdout
     for line in _describe(removal, copies, others):
         print(escape_controls(line), file=messages)

@@ -8,13 +8,15 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import Annotated, NamedTuple, Self, TypeVar
 
-from pydantic import BaseModel, Field, NonNegativeInt, ValidationError, model_validator
+from pydantic import BaseModel, Field, NonNegativeInt, ValidationError, field_validator, model_validator
 
 BLOCK_TOKENS = 512
 CONVERSATION_BLOCK_TOKENS = 64
 MAX_PROMPT_TOKENS = 1 << 24
 LOCAL_IDS = 1 << 32
 MAX_LINE_BYTES = 64 << 20
+# The years 2020 to 2033. Read as milliseconds, such times would make the traffic 1,000 times as fast.
+_UNIX_SECONDS = (1.6e9, 2e9)
 
 _Model = TypeVar("_Model", bound=BaseModel)
 _Time = Annotated[float, Field(ge=0, allow_inf_nan=False)]
@@ -50,6 +52,16 @@ class TraceRow(BaseModel, strict=True, frozen=True):
     def keys(self) -> list[bytes]:
         """The 32-byte cache keys of the blocks, in prompt order."""
         return [block_key(hash_id) for hash_id in self.hash_ids]
+
+    @field_validator("timestamp")
+    @classmethod
+    def _refuse_unix_seconds(cls, timestamp: float) -> float:
+        if _UNIX_SECONDS[0] <= timestamp < _UNIX_SECONDS[1]:
+            raise ValueError(
+                "this looks like Unix time in seconds, but must be in milliseconds; multiply the times by "
+                "1000, or if they are milliseconds, subtract the first one"
+            )
+        return timestamp
 
     @model_validator(mode="after")
     def _check_block_count(self) -> Self:

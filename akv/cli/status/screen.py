@@ -97,7 +97,7 @@ def _traffic(traffic: Document) -> Iterator[str]:
 def _sources(traffic: Document) -> Iterator[str]:
     if not traffic["total"]["prompt_tokens"]:
         return
-    yield "Prompt tokens by source:"
+    yield "Prompt tokens by source (the hit ratio leaves out those from the engine's cache):"
     for source, words in TOKEN_SOURCES.items():
         if source != "peers" or traffic["from_peers"]:
             total = tokens_text(traffic["total"], source)

@@ -165,6 +165,13 @@ nb::dict announcements(const gateway::NamespaceStatus& status) {
   return all;
 }
 
+nb::list take_departed(gateway::NamespaceTable& table) {
+  nb::list all;
+  for (const auto& [name, text] : table.take_departed())
+    all.append(nb::make_tuple(name, nb::bytes(text.data(), text.size())));
+  return all;
+}
+
 void set_secrets(Dataplane& dataplane, const nb::dict& names) {
   gateway::Secrets secrets = to_secrets(names);
   const nb::gil_scoped_release unlocked;
@@ -251,6 +258,7 @@ void bind_namespaces(nb::module_& module) {
       .def("set_saved", &NamespaceTable::set_saved, "number"_a)
       .def("set_shared", &NamespaceTable::set_shared, "default_generation"_a, "generations"_a, "included"_a)
       .def("set_histories", &NamespaceTable::set_histories, "histories"_a)
+      .def("take_departed", &take_departed)
       .def("status", &NamespaceTable::status)
       .def("take_opened", &NamespaceTable::take_opened)
       .def_prop_ro("change_fd", &NamespaceTable::change_fd)

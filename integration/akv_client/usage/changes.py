@@ -55,7 +55,7 @@ def find_changes(
     """Compare an engine with the most similar engine that has filled the cache and stopped.
 
     Args:
-        parts: The digests of the engine's fingerprint.
+        parts: The digests of the engine's fingerprint. If the weights are missing, they are not compared.
         settings: The engine's settings in words.
         history: The result of `Client.engine_history`, in which the latest engine comes first.
 
@@ -63,11 +63,16 @@ def find_changes(
         The settings that changed, or else the digests that changed. The list is empty if the cache has blocks
         of this very fingerprint, or if all other engines still run, as when a server has several models.
     """
+    unknown = {"weights"} - parts.keys()
+
+    def differing_parts(engine: Mapping[str, Any]) -> set[str]:
+        return {part for part, _ in engine["parts"].items() ^ parts.items()} - unknown
+
     stopped = [engine for engine in history if not engine["is_running"]]
-    if not stopped or any(engine["parts"] == parts for engine in history):
+    if not stopped or not all(map(differing_parts, history)):
         return []
-    earlier = min(stopped, key=lambda engine: len(engine["parts"].items() ^ parts.items()))
-    differing = {part for part, _ in earlier["parts"].items() ^ parts.items()}
+    earlier = min(stopped, key=lambda engine: len(differing_parts(engine)))
+    differing = differing_parts(earlier)
     changes = [
         Change(name, earlier["settings"][name], value)
         for name, value in settings.items()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Hashable, Mapping
 from dataclasses import dataclass
+from typing import Any
 
 from akv_client._protocol.wire import printable_name
 from akv_client.client import Client
@@ -90,31 +91,42 @@ class Meter:
         self._repeats = Repeats()
         self._prompts = 0
         self._has_stored = False
+        self._history: list[dict[str, Any]] = []
         self._changes: list[Change] = []
         # An engine that restores all of its prompts never measures its prefill, so an earlier run's
         # measurement stands in. Without one, the restored tokens are added up until there is a measurement.
         self._earlier_cost: tuple[float, float] | None = None
         self._unpriced_tokens = 0
         self._unpriced_positions = 0.0
+        self._has_news = False
+        self._flushed_cost: tuple[float, float] | None = None
 
     def announce(self, engine: Engine, parts: Mapping[str, str]) -> None:
-        """Publish the engine's fingerprint. The first call waits briefly for the gateway's history."""
-        is_first = self._engine is None
+        """Publish the engine's fingerprint. The first call waits briefly for the gateway's history.
+
+        `parts` lacks the part "weights" while they are unknown. The engine is compared with the history at
+        once, and again when its weights first become known.
+        """
+        if self._engine is None:
+            self._history = self._client.engine_history(timeout=_HISTORY_SECONDS)
         self._engine = engine
         self._parts = parts
         self._settings = {name: _setting_text(value) for name, value in engine.settings.items()}
         self._has_stored = False
         self._announced = {}
-        if is_first:
+        self._has_news = True
+        if self._history:
             self._compare_with_history()
+        if "weights" in parts:
+            self._history = []  # A later update of the weights is no restart.
         self.flush()
 
     def _compare_with_history(self) -> None:
-        history = self._client.engine_history(timeout=_HISTORY_SECONDS)
-        costs = (earlier["prefill"] for earlier in history if earlier["parts"] == self._parts)
+        costs = (earlier["prefill"] for earlier in self._history if earlier["parts"] == self._parts)
         self._earlier_cost = next(costs, None)
-        self._changes = find_changes(self._parts, self._settings, history)
-        if self._changes:
+        logged = self._changes
+        self._changes = find_changes(self._parts, self._settings, self._history)
+        if self._changes and self._changes != logged:
             self._logger.warning(
                 "akv: this engine starts with a cold cache, because it differs from the engine that stored "
                 "the blocks: %s",
@@ -124,6 +136,7 @@ class Meter:
     def count_prompt(self, prompt: Prompt) -> None:
         """Count a prompt once, when the engine counts it. Call `flush` afterwards."""
         self._client.count_prompt_tokens(prompt.by_source())
+        self._has_news = True
         self._prompts += 1
         if prompt.restored or self._prompts > _MAX_COLD_PROMPTS:
             self._changes = []
@@ -139,12 +152,17 @@ class Meter:
 
     def count_saving(self, restored: range) -> None:
         """Count the positions that a request loaded instead of computing them. Call `flush` afterwards."""
+        self._has_news = True
         self._unpriced_tokens += len(restored)
         self._unpriced_positions += len(restored) * (restored.start + restored.stop) / 2
 
     def flush(self) -> None:
         """Send the time that the counted restores have saved, and the engine's state if it has changed."""
         cost = self._cost.measured or self._earlier_cost
+        if not self._has_news and cost == self._flushed_cost:
+            return
+        self._has_news = False
+        self._flushed_cost = cost
         if cost is not None:
             first_token, growth = cost
             self._client.count_saved_prefill(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Hashable
 
 _MIN_SHORT_PROMPTS = 2
-_MIN_UNREPEATED_PROMPTS = 8
+_MIN_UNREPEATED_PROMPTS = 5
 # Once prefixes have repeated, a run of other prompts is reported only if it is as long as all earlier
 # traffic, or this long.
 _MAX_PATIENCE = 100

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import struct
 from pathlib import Path
 
@@ -35,11 +36,12 @@ pytestmark = [*needs_throttles(), EACH_IO_ENGINE]
 def damage_new_value(drive: Path, before: bytes, segment: int) -> None:
     """Flip one bit in a segment of the only value that the drive has gained since it held `before`."""
     after = drive.read_bytes()
-    envelope = b"AKVE" + struct.pack("<BBH", 2, 0, segment)
+    # The byte after the version has the flags, which depend on the namespace's secret.
+    envelope = re.compile(b"AKVE\x02." + re.escape(struct.pack("<H", segment)), re.DOTALL)
     [payload] = [
         at
         for at in range(PAGE, len(after), PAGE)
-        if after.startswith(envelope, at - ENVELOPE_BYTES) and after[at - PAGE : at] != before[at - PAGE : at]
+        if envelope.match(after, at - ENVELOPE_BYTES) and after[at - PAGE : at] != before[at - PAGE : at]
     ]
     offset = payload + VALUE_BYTES // 2
     write_at(drive, offset, bytes([after[offset] ^ 1]))

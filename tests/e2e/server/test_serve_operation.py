@@ -81,7 +81,8 @@ def test_a_clear_hides_one_namespace_and_survives_a_restart(short_path: Path) ->
         assert count_hits(old, new_blocks) == count_hits(kept, kept_blocks) == 4
         listed = query(short_path, "namespace", "list")["namespaces"]
         assert [namespace["name"] for namespace in listed] == ["kept", "mistyped", "old"]
-        assert listed[2] == cleared
+        # Only the list asks the cards for sizes.
+        assert listed[2] | {"used_bytes": None, "cleared_bytes": None} == cleared
 
 
 def test_options_reach_the_gateway_and_secrets_close_the_api(short_path: Path, tmp_path: Path) -> None:

@@ -66,3 +66,4 @@ def test_second_run_of_a_script_restores_its_prompt(
     assert cached == 0
     with Program(command, env=environment) as second:
         assert read_result(second) == [768, *reply]
+        second.wait_line("akv: restored 768 tokens, saved about", after=START)

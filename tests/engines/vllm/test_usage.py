@@ -1,6 +1,9 @@
 """What `akv status` and `akv run` say about the work of real vLLM servers."""
 
+import fcntl
+import os
 import re
+import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -47,19 +50,25 @@ def test_status_explains_the_traffic_and_agrees_with_vllm(models: Path, short_pa
 def test_restart_names_what_changed_and_prices_restores_with_the_earlier_rate(
     models: Path, short_path: Path
 ) -> None:
+    model = shutil.copytree(models / "llama", short_path / "llama")
+    (short_path / "tokenizer").symlink_to(models / "tokenizer")
     prompt = new_prompt()
-    with akv_run("first", models / "llama", short_path) as server:
+    with akv_run("first", model, short_path) as server:
         server.complete(prompt)
         wait_until(lambda: "llama" in akv_output(short_path, "namespace", "list"), "the model's use")
         server.wait_idle()
 
-    with akv_run("other-dtype", models / "llama", short_path, dtype="bfloat16") as server:
+    # The lock delays the hash of the checkpoint, as the size of a real one does.
+    lock = os.open(model, os.O_RDONLY)
+    fcntl.flock(lock, fcntl.LOCK_EX)
+    with akv_run("other-dtype", model, short_path, dtype="bfloat16") as server:
+        os.close(lock)
         assert "dtype float32 → bfloat16" in wait_for_note(short_path, "engine-changed")
         assert re.search(
             "akv: this engine starts with a cold cache.*: dtype float32 → bfloat16$", server.read_log(), re.M
         )
 
-    with akv_run("again", models / "llama", short_path) as server:
+    with akv_run("again", model, short_path) as server:
         assert not cache_notes(short_path)
         assert server.complete(prompt).cached_tokens == 512
         wait_until(

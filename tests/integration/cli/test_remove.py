@@ -219,8 +219,10 @@ def test_client_stays_while_another_cache_or_an_engine_may_need_it(home: Path, c
     assert f"akv remove --dir {other}" in capsys.readouterr().out
     assert all(path.exists() for path in (cached, temporary, other / CARD_FILE))
 
+    assert run_akv("remove", "--yes", "--dir", other) == 0
+    assert temporary.exists()
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE, env=os.environ | {"PYTHONPATH": str(cached)}):
-        assert run_akv("remove", "--yes", "--dir", other) == 0
+        assert run_akv("remove", "--yes") == 0
     assert cached.exists()
     assert not temporary.parent.exists()
     assert run_akv("remove", "--yes") == 0

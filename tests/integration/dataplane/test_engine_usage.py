@@ -102,6 +102,15 @@ def test_history_outlasts_a_restart_and_ends_with_a_clear(
         wait_until(lambda: not client.engine_history(), "the end of the history")
 
 
+def test_history_has_a_job_that_ends_right_after_its_prompt(tmp_path: Path) -> None:
+    with Dataplane(tmp_path) as dataplane:
+        with dataplane.client("job") as client:
+            run_prompt(start_engine(client))
+        assert [use.namespace for use in wait_until(lambda: dataplane.status().model_uses, "the job")] == [
+            "job"
+        ]
+
+
 def test_damaged_history_starts_anew(tmp_path: Path) -> None:
     with Dataplane(tmp_path) as dataplane, dataplane.client("chat") as client:
         run_prompt(start_engine(client))

@@ -55,9 +55,10 @@ void Namespace::announce(std::uint64_t session_id, std::string text) {
   announcements_[session_id] = std::move(text);
 }
 
-void Namespace::withdraw(std::uint64_t session_id) {
+std::string Namespace::withdraw(std::uint64_t session_id) {
   const std::lock_guard lock(announcements_mutex_);
-  announcements_.erase(session_id);
+  auto entry = announcements_.extract(session_id);
+  return entry ? std::move(entry.mapped()) : std::string();
 }
 
 std::map<std::string, std::size_t> Namespace::announcements() const {
@@ -180,6 +181,17 @@ std::string NamespaceTable::history(const std::string& name) const {
   const std::lock_guard lock(mutex_);
   const auto found = histories_.find(name);
   return found != histories_.end() ? found->second : "[]";
+}
+
+void NamespaceTable::add_departed(const std::string& name, std::string announcement) {
+  if (announcement.empty()) return;
+  const std::lock_guard lock(mutex_);
+  if (departed_.size() < kMaxDeparted) departed_.emplace_back(name, std::move(announcement));
+}
+
+std::vector<std::pair<std::string, std::string>> NamespaceTable::take_departed() {
+  const std::lock_guard lock(mutex_);
+  return std::exchange(departed_, {});
 }
 
 const std::string& NamespaceTable::shared_generation(const std::string& name) const {

@@ -48,7 +48,8 @@ class Namespace {
   // Keeps the body of a session's latest ANNOUNCE until withdraw(). dataplane/fingerprints.py parses the
   // body.
   void announce(std::uint64_t session_id, std::string text);
-  void withdraw(std::uint64_t session_id);
+  // Returns the text that the session had announced, which is empty if there was none.
+  std::string withdraw(std::uint64_t session_id);
   // Returns each announced text with the number of sessions that announced it.
   [[nodiscard]] std::map<std::string, std::size_t> announcements() const;
 
@@ -79,6 +80,7 @@ class NamespaceTable {
  public:
   // Limits the pending clears that were made on this gateway.
   static constexpr std::size_t kMaxPendingClears = 4096;
+  static constexpr std::size_t kMaxDeparted = 64;
   static constexpr std::size_t kMaxOpened = 4096;
 
   NamespaceTable();  // throws std::system_error
@@ -124,6 +126,11 @@ class NamespaceTable {
   // Replaces the texts that dataplane/engine_history.py prepares for the clients of each namespace.
   void set_histories(ByNamespace histories);
   [[nodiscard]] std::string history(const std::string& name) const;
+  // Keeps a closed session's announcement for the history, because a short job can end between two calls of
+  // status(). At most kMaxDeparted announcements wait for take_departed(), which returns them with their
+  // namespaces.
+  void add_departed(const std::string& name, std::string announcement);
+  [[nodiscard]] std::vector<std::pair<std::string, std::string>> take_departed();
 
  private:
   [[nodiscard]] const std::string& shared_generation(const std::string& name) const;
@@ -138,6 +145,7 @@ class NamespaceTable {
   ByNamespace shared_generations_;
   ByNamespace nonces_;
   ByNamespace histories_;
+  std::vector<std::pair<std::string, std::string>> departed_;
   std::uint64_t clears_{0};
   std::atomic<std::uint64_t> saved_{0};
   std::atomic<std::size_t> adopted_clears_{0};

@@ -36,7 +36,8 @@ Session::Session(const SessionContext& context, ClientSocket socket)
 }
 
 Session::~Session() {
-  if (namespace_ != nullptr) namespace_->withdraw(id_);
+  if (namespace_ != nullptr)
+    context_.shared.namespaces.add_departed(namespace_name_, namespace_->withdraw(id_));
   context_.shared.sessions.fetch_sub(1, std::memory_order_relaxed);
 }
 

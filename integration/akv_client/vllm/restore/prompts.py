@@ -21,13 +21,12 @@ class PromptCounter:
         """Record that a request begins to compute at position `start`, after the loads of all connectors."""
         request = record.request
         search = record.search
-        stats = request.prefill_stats
-        is_first_prefill = stats is not None and not request.num_preemptions
-        loaded = stats.num_external_cached_tokens if is_first_prefill else start - search.on_device
+        stats = None if request.num_preemptions else request.prefill_stats  # Only of the first prefill.
+        loaded = stats.num_external_cached_tokens if stats else start - search.on_device
         restored = range(search.on_device, search.on_device + min(search.requested, loaded))
         self._client.count_restored_tokens(len(restored))
         self._meter.count_saving(restored)
-        if is_first_prefill:
+        if stats:
             self._uncounted[request] = Prompt(
                 tokens=stats.num_prompt_tokens,
                 cached=stats.num_cached_tokens,
@@ -39,13 +38,16 @@ class PromptCounter:
 
     def end_step(self) -> None:
         """Count the requests that have had their first output. vLLM omits those that were aborted earlier."""
-        has_counted = False
         for request, prompt in list(self._uncounted.items()):
             has_output = request.prefill_stats is None  # vLLM takes the statistics for the first output.
             if has_output:
                 self._meter.count_prompt(prompt)
-                has_counted = True
             if has_output or request.is_finished():
                 del self._uncounted[request]
-        if has_counted:
+        self._meter.flush()
+
+    def finish(self, request: Request) -> None:
+        """Count a request that ends with its first output, after which a script may run no further step."""
+        if request in self._uncounted and request.num_output_tokens:
+            self._meter.count_prompt(self._uncounted.pop(request))
             self._meter.flush()

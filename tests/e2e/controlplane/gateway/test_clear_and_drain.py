@@ -245,7 +245,7 @@ def test_stopping_a_drained_card_loses_only_idle_dialogs(cluster: LocalCluster) 
 
 
 def test_the_list_shows_the_bytes_of_idle_namespaces_until_a_clear_or_a_prune() -> None:
-    def wait_for_mib(name: str, used: int, cleared: int) -> None:
+    def wait_for_mib(cluster: LocalCluster, name: str, used: int, cleared: int) -> None:
         def sizes() -> list[tuple[int, int]]:
             rows = query(cluster, "namespace", "list")["namespaces"]
             known = (row for row in rows if row["name"] == name and row["used_bytes"] is not None)
@@ -258,10 +258,10 @@ def test_the_list_shows_the_bytes_of_idle_namespaces_until_a_clear_or_a_prune() 
             with cluster.gateway.connect(name) as client:
                 for _ in range(6):
                     store_blocks(client, 1, 1 << 20)
-            wait_for_mib(name, 6, 0)
+            wait_for_mib(cluster, name, 6, 0)
         query(cluster, "namespace", "clear", "sized")
-        wait_for_mib("sized", 0, 6)
+        wait_for_mib(cluster, "sized", 0, 6)
         wait_listed(cluster, "pruned", gateways=0)
         query(cluster, "namespace", "prune", "--yes")
-        wait_for_mib("pruned", 0, 6)
-        wait_for_mib("sized", 0, 6)
+        wait_for_mib(cluster, "pruned", 0, 6)
+        wait_for_mib(cluster, "sized", 0, 6)

@@ -32,6 +32,7 @@ def line(**overrides: object) -> str:
         pytest.param("[" * 100_000, "recursion", id="deeply nested"),
         ("\x1b\xff", "not UTF-8"),
         (line(timestamp=-1), "timestamp"),
+        (line(timestamp=1_799_400_000.5), "Unix time in seconds"),
         (line(timestamp=True), "timestamp"),
         (line(input_length="7"), "input_length"),
         (line(output_length=None), "output_length"),

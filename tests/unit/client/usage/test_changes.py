@@ -38,6 +38,13 @@ def test_nothing_has_changed_for_a_known_engine_or_a_second_model() -> None:
     assert not find_changes(PARTS, SETTINGS, [earlier(is_running=True, weights="ff")])
 
 
+def test_weights_that_are_not_hashed_yet_are_no_change() -> None:
+    parts = {part: digest for part, digest in PARTS.items() if part != "weights"}
+    assert not find_changes(parts, SETTINGS, [earlier()])
+    [change] = find_changes(parts | {"dtype": "ff"}, SETTINGS | {"dtype": "float16"}, [earlier()])
+    assert change == ("dtype", "bfloat16", "float16")
+
+
 def test_the_most_similar_engine_is_compared() -> None:
     history = [earlier(files="aa", weights="aa"), earlier(vllm="bb")]
     assert list(map(str, find_changes(PARTS, SETTINGS, history))) == ["digest of the vLLM code bb → 00"]
