@@ -129,6 +129,7 @@ class Restores:
 
     def remove(self, record: Record) -> None:
         """Remove a finished request. If its load is still running, the next `end_step` cancels the load."""
+        self._timer.poll()  # A script may run no further step.
         self._prompts.finish(record.request)
         self._planner.remove(record)
         self._lookups.remove(record)
