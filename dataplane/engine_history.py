@@ -37,7 +37,7 @@ _MAX_PER_MODEL = 4
 
 @dataclass(frozen=True, slots=True)
 class _Engine(ModelUse):
-    """An engine, and the generation of the namespace in which it stored its blocks."""
+    """An entry of the history. `generation` is the namespace's generation at the engine's last use."""
 
     generation: str
     parts: dict[str, str]

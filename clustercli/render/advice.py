@@ -15,7 +15,7 @@ _ENLARGE = (
 
 
 def engine_notes(groups: list[Document]) -> Iterator[Finding]:
-    """Yield what the engines report about their settings and their prompts, given the `EngineGroup`s."""
+    """Yield the notes about changed engines and unsuitable prompts, given the `EngineGroup`s."""
     for group in groups:
         state = group["state"]
         if state is None:  # The cluster's leader has an earlier release.

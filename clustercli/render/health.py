@@ -66,7 +66,9 @@ def _cache_sizes(status: Document) -> tuple[int, int]:
     cards = [card for card in status["cards"] if not card["remote"]] or status["cards"]
     capacities = [card["capacity_bytes"] for card in cards]
     tier = status["memory_tier"]
-    return sum(capacities) if all(capacities) else 0, tier["size_bytes"] if tier else 0
+    card_bytes = sum(capacities) if all(capacities) else 0
+    memory_bytes = tier["size_bytes"] if tier else 0
+    return card_bytes, memory_bytes
 
 
 def _memory_tier(gateways: list[Document]) -> Document | None:

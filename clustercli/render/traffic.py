@@ -66,9 +66,8 @@ def _ratio_text(numbers: Document) -> str:
 def tokens_text(numbers: Document | None, source: str) -> str:
     """Format one source of the prompt tokens in a `TrafficTotals` or a `TrafficRates`, with its share."""
     tokens = numbers["prompt_tokens"] if numbers else {}
-    return (
-        f"{tokens[source]:,} ({tokens[source] / sum(tokens.values()):.1%})" if any(tokens.values()) else "-"
-    )
+    total = sum(tokens.values())
+    return f"{tokens[source]:,} ({tokens[source] / total:.1%})" if total else "-"
 
 
 def saved_text(totals: Document) -> str:
@@ -136,9 +135,9 @@ def period_text(traffic: Document) -> str:
 
 def window_text(seconds: float, age_seconds: float) -> str:
     """Describe the period of the recent rates, which ends earlier only in a cluster."""
-    return (
-        f"{seconds:.0f} s, until {age_seconds:.0f} s ago" if age_seconds >= 1 else f"the last {seconds:.0f} s"
-    )
+    if age_seconds < 1:
+        return f"the last {seconds:.0f} s"
+    return f"{seconds:.0f} s, until {age_seconds:.0f} s ago"
 
 
 def traffic_warnings(traffic: Document) -> list[str]:

@@ -51,7 +51,7 @@ Counts = Sequence[float]
 _FIRST_MISS = 8 + len(LATENCY_BOUNDS) + 1
 _FIRST_SOURCE = _FIRST_MISS + len(MISS_REASONS)
 _NO_TRAFFIC: Counts = (0,) * (_FIRST_SOURCE + len(TOKEN_SOURCES))
-# Returns a series' hit ratio from its own counts, and the counts of its scope: see `_series`.
+# Returns a hit ratio, given the counts of a series and of the `scope` that `_series` describes.
 _Ratio = Callable[[Counts, Counts], float | None]
 
 
@@ -219,7 +219,7 @@ class TrafficHistory:
 
     def _series(self, name: str, own: _Traffic, scope: _Traffic) -> pb.TrafficSeries:
         """Build a series. For a card, `scope` is the cluster with all cards' hits, and otherwise `own`."""
-        # The totals decide the ratio's meaning, because an engine counts a prompt later than it looks it up.
+        # The totals decide the ratio's meaning, because a prompt's tokens are counted after the lookup.
         has_engines = bool(_prompt_tokens(scope.total))
         ratio: _Ratio = _block_ratio
         if has_engines:

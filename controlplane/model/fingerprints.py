@@ -36,7 +36,7 @@ class EngineChange:
 
 @dataclass(frozen=True, slots=True)
 class EngineState:
-    """What engines report about their use of the cache. Mirrors the message `EngineState`."""
+    """The engines' report on their use of the cache. Mirrors the message `EngineState`."""
 
     kv_bytes: _Count = 0
     min_tokens: Annotated[int, Field(ge=0, lt=2**32)] = 0

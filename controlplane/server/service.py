@@ -108,7 +108,7 @@ async def _serve_once(
 
 
 async def _print_summary(gateway: Gateway) -> None:
-    """Print what the cache did for its engines, before their user has moved on to the next command."""
+    """Print the restored tokens, the saved prefill and the stored bytes, if an engine has had a prompt."""
     total = (await gateway.traffic()).cluster.total
     if total.prompt_tokens:
         saved = saving_text(total.saved_prefill_seconds if total.HasField("saved_prefill_seconds") else None)

@@ -1,4 +1,4 @@
-"""What `akv status` shows while no server runs (docs/operate/files.md)."""
+"""The output of `akv status` while no server runs (docs/operate/files.md)."""
 
 from __future__ import annotations
 

@@ -39,7 +39,7 @@ def find_unused_copies() -> list[Path]:
         for program in folder.glob(f"*/{PROGRAM}")
         if _COPY_NAME.fullmatch(program.parent.name) and _is_own_directory(program.parent)
     )
-    # An engine may overwrite its environment with its title, and a container has other paths.
+    # A process title can overwrite /proc/PID/environ, and a container sees the folder under another path.
     for name in ("environ", "maps", "mountinfo"):
         for file in Path("/proc").glob(f"[0-9]*/{name}") if copies else ():
             with suppress(OSError):

@@ -1,4 +1,4 @@
-// What a gateway tells the software cards about its namespaces (docs/design/eviction.md).
+// A gateway's notices of namespaces for the software cards (docs/design/eviction.md).
 #pragma once
 
 #include <cstdint>

@@ -1,5 +1,6 @@
-"""What `akv status` says about the work of real SGLang servers."""
+"""The figures and notes of `akv status` for real SGLang servers."""
 
+import json
 import signal
 from collections.abc import Iterator
 from pathlib import Path
@@ -43,6 +44,8 @@ def test_status_explains_the_traffic_and_agrees_with_sglang(
         server.wait_ready().wait_for_keys()
         wait_until(lambda: engine_usage.read_status(directory)["traffic"]["engines"], "the announcement")
         assert engine_usage.read_status(directory)["traffic"]["models"] == [str(models / "llama")]
+        [group] = json.loads(engine_usage.akv_output(directory, "stats", "--json"))["engine_groups"]
+        assert "layout" in group["parts"]
         engine_usage.check_useless_traffic(server, directory, min_tokens=257)
         engine_usage.check_credit(server, directory, lambda: counts(server))
         server.check_log()

@@ -1,4 +1,4 @@
-"""What `akv status` and `akv run` say about the work of real vLLM servers."""
+"""The figures and notes of `akv status` and `akv run` for real vLLM servers."""
 
 import fcntl
 import os

@@ -127,8 +127,8 @@ class NamespaceTable {
   void set_histories(ByNamespace histories);
   [[nodiscard]] std::string history(const std::string& name) const;
   // Keeps a closed session's announcement for the history, because a short job can end between two calls of
-  // status(). At most kMaxDeparted announcements wait for take_departed(), which returns them with their
-  // namespaces.
+  // status(). At most kMaxDeparted announcements wait for take_departed(), which returns pairs of a
+  // namespace and an announcement.
   void add_departed(const std::string& name, std::string announcement);
   [[nodiscard]] std::vector<std::pair<std::string, std::string>> take_departed();
 
