@@ -32,7 +32,7 @@ _OPERATE_COMMANDS = {
     "status": "Show the cache's health on one screen.",
     "stats": "Show traffic and misses by namespace, and wear.",
     "dashboard": "Watch the cache in a browser.",
-    "namespace": "List and clear cache namespaces.",
+    "namespace": "List, clear and prune cache namespaces.",
 }
 # `akv run` passes all flags after the engine's name to the engine.
 _CONTEXT_SETTINGS = {"run": {"allow_interspersed_args": False}}

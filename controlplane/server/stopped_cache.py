@@ -39,6 +39,7 @@ from controlplane.server.host_directory import refuse_other_host
 from controlplane.server.later_files import later_state_files
 from controlplane.server.spare import remove_moved_parts
 from controlplane.server.volumes import is_in_memory
+from dataplane.saved_generations import GenerationsFile
 
 # The files in `ServerPaths.work` that describe the cards, or the engines that have used them.
 _WORK_FILES = ("baseline.json", "engines.json", "namespace_names", PLAN_FILE, "wear.json")
@@ -237,6 +238,28 @@ class Removal:
             save_drives(self.paths.state, emptied)
         else:
             (self.paths.state / DRIVES_FILE).unlink(missing_ok=True)
+
+
+def forget_clears(paths: ServerPaths) -> bool:
+    """Delete a stopped server's record of clears, and with it the access to all of its blocks.
+
+    The marker beside the record stays. The next start therefore treats the clears as lost, and serves no
+    earlier block.
+
+    Returns:
+        False if the server has no clears, in which case nothing has changed.
+
+    Raises:
+        ServerError: A server runs, a later release wrote the directory, or the directory is inaccessible.
+    """
+    with lock_stopped(paths), state_errors():
+        clears = GenerationsFile(paths.work)
+        if later_state_files(paths) or clears.is_later():
+            raise ServerError(f"a later release wrote {paths.state}; run this command with that release")
+        if not clears.marker.exists():
+            return False
+        clears.path.unlink(missing_ok=True)
+    return True
 
 
 def _records(paths: ServerPaths) -> Iterator[Path]:

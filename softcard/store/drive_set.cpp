@@ -428,7 +428,7 @@ void warn_of_copy_on_write(const Drive& drive) {
   log_event(Level::warning, "copy_on_write",
             {{"path", drive.path().string()},
              {"effect", "Btrfs may use twice the file's size"},
-             {"fix", "see docs/deploy/volumes.md#use-btrfs"}});
+             {"fix", "stop the server, and run `akv remove`; a new file takes only its size"}});
 }
 
 }  // namespace

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shlex
 from collections.abc import Callable, Iterator
@@ -13,6 +14,7 @@ from typing import Annotated, Any
 import typer
 from google.protobuf.message import Message
 
+from akv.cli.commands.errors import exit_on_error
 from akv.cli.commands.options import JsonFlag, gateway_directory_option
 from akv.cli.status.report import fetch_status
 from akv.cli.status.screen import status_text
@@ -22,7 +24,7 @@ from clustercli.commands import namespaces
 from clustercli.commands import stats as stats_commands
 from clustercli.dashboard.state import DashboardState
 from clustercli.output import escape_controls
-from clustercli.session import READ_SECONDS, Output, Session, WatchEvery, WatchFlag
+from clustercli.session import READ_SECONDS, Output, Session, WatchEvery, WatchFlag, Yes, confirm
 from clustercli.target import ADMIN_SOCKET, Target
 from controlplane.gateway.server_paths import (
     DIRECTORY_VARIABLE,
@@ -33,13 +35,16 @@ from controlplane.gateway.server_paths import (
     may_be_served,
 )
 from controlplane.health.assessment import HEALTHY
+from controlplane.server.errors import ServerError
 
 Directory = Annotated[Path | None, gateway_directory_option()]
 Timeout = Annotated[
     float | None, typer.Option(min=0.1, max=86400, metavar="SECONDS", help="Deadline of each call.")
 ]
 
-namespace = typer.Typer(help="List and clear cache namespaces.", no_args_is_help=True, rich_markup_mode=None)
+namespace = typer.Typer(
+    help="List, clear and prune cache namespaces.", no_args_is_help=True, rich_markup_mode=None
+)
 
 
 def stats(
@@ -118,6 +123,29 @@ def clear_namespace(
     with _session(context, directory, timeout, as_json=as_json):
         require_utf8([name], {})
         namespaces.clear(context, name)
+
+
+@namespace.command("prune")
+@exit_on_error(ServerError, CallError)
+def prune_namespaces(directory: Directory = None, yes: Yes = False, as_json: JsonFlag = False) -> None:
+    """Delete a stopped server's records of earlier clears. The server then starts with an empty cache.
+
+    With --peers, stop all servers and prune each of them, because a server adopts its peers' records again.
+    In a cluster, run `clustercli namespace prune` instead.
+    """
+    from controlplane.server.stopped_cache import forget_clears  # noqa: PLC0415 - slow import
+
+    named = directory or os.environ.get(DIRECTORY_VARIABLE)
+    paths = ServerPaths.inside(Path(named)) if named else default_paths()
+    if not yes:
+        confirm(f"Every namespace of the server in {paths.state} loses its blocks.", '"prune"', "prune")
+    is_pruned = forget_clears(paths)
+    if as_json:
+        typer.echo(json.dumps({"directory": str(paths.state), "pruned": is_pruned}, indent=2))
+    elif is_pruned:
+        typer.echo("Pruned. The server's next start has an empty cache.")
+    else:
+        typer.echo(escape_controls(f"Nothing was changed, because {paths.state} has no record of a clear."))
 
 
 class _NotRunningError(CallError):

@@ -1,4 +1,9 @@
-"""Decides which saved clears a starting server may pass on to the peers (docs/design/clears.md)."""
+"""Decides which saved clears a starting server may pass on to the peers.
+
+Earlier clears would empty their namespaces on every peer, so a server gives up those that it made alone, in a
+cluster or in another group. Its cards may still hold the cleared blocks, so the server also replaces their
+*epoch*. A card serves none of its blocks under another epoch.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +23,7 @@ log = get_logger("peers")
 # This marker exists once the cards have served a cluster, whose clears only the cluster's gateways know.
 SERVED_CLUSTER_FILE = "has_served_cluster"
 _MAX_NAMED = 8
+PRUNE_ADVICE = "stop all peers, and run `akv namespace prune` on each, which empties their caches"
 REPEAT_ADVICE = (
     "the peers may hold equal blocks; to remove those, repeat the clear with `akv namespace clear`"
 )
@@ -29,7 +35,7 @@ class GivenUpClears:
 
     Attributes:
         namespaces: The cleared namespaces, as far as they are known.
-        were_damaged: The saved clears were damaged.
+        were_damaged: The saved clears were damaged, or `akv namespace prune` has deleted them.
     """
 
     namespaces: Sequence[str]
@@ -38,7 +44,7 @@ class GivenUpClears:
     @property
     def text(self) -> str:
         if self.were_damaged:
-            return "this server emptied its cards, because its saved clears were damaged"
+            return "this server emptied its cards, because its saved clears were damaged or pruned"
         if not self.namespaces:
             return "this server emptied its cards, because they may hold blocks that a cluster has cleared"
         return (

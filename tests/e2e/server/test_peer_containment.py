@@ -16,9 +16,9 @@ import pytest
 
 from controlplane.base.files import write_atomically
 from controlplane.base.programs import find_program
-from dataplane.saved_generations import GENERATIONS_FILE
+from dataplane.saved_generations import GENERATIONS_FILE, GenerationsFile
 from tests.hosts import namespace_skip_reason
-from tests.support.akv_command import START_TIMEOUT
+from tests.support.akv_command import START_TIMEOUT, run_akv
 from tests.support.broken_peer import answer_fields
 from tests.support.peers import NAMESPACE, PeerGroup, PeerServer, peer_group
 from tests.support.procs import Program, python_module, wait_until
@@ -63,6 +63,9 @@ def broken_peer(group: PeerGroup, server: PeerServer, **changes: Any) -> Iterato
 
 @pytest.mark.gate
 def test_a_newcomer_gives_up_its_clear_and_its_blocks(short_path: Path) -> None:
+    """Threat model: if it is unmodified, a peer cannot empty the others' caches by joining, or by losing its
+    clears.
+    """
     with peer_group(short_path, 2) as group:
         member, newcomer = group.servers
         member.start(*group.options, CAPACITY)
@@ -82,6 +85,9 @@ def test_a_newcomer_gives_up_its_clear_and_its_blocks(short_path: Path) -> None:
 
 
 def test_damaged_clears_cost_only_their_server_its_blocks(short_path: Path) -> None:
+    """Threat model: if it is unmodified, a peer cannot empty the others' caches by joining, or by losing its
+    clears.
+    """
     with peer_group(short_path, 2) as group:
         first, damaged = group.servers
         group.start(CAPACITY)
@@ -109,6 +115,49 @@ def test_damaged_clears_cost_only_their_server_its_blocks(short_path: Path) -> N
         damaged.stop()
         damaged.start(*group.options)
         damaged.wait_restored(stored_since)
+
+
+def test_a_prune_of_all_peers_forgets_their_clears_and_revives_no_block(short_path: Path) -> None:
+    with peer_group(short_path, 2) as group:
+        first, second = group.servers
+        group.start(CAPACITY)
+        cleared = first.store()
+        clear(first)
+        stored_since = first.store()
+        assert run_akv("namespace", "prune", "--yes", "--dir", first.directory) == 2, "the server runs"
+        assert first.restore(stored_since) == stored_since.blocks
+
+        for server in group.servers:
+            server.stop()
+        for server in group.servers:
+            assert run_akv("namespace", "prune", "--yes", "--dir", server.directory) == 0
+        group.start()
+        for server in group.servers:
+            assert GenerationsFile(server.directory / "server").read()[0].clears == {}
+            assert server.restore(cleared) == server.restore(stored_since) == 0
+        second.wait_restored(first.store())
+
+
+def test_a_prune_of_a_single_server_revives_no_block(short_path: Path) -> None:
+    with peer_group(short_path, 1) as group:
+        [server] = group.servers
+        server.start(CAPACITY)
+        cleared = server.store()
+        server.stop()
+        assert run_akv("namespace", "prune", "--yes", "--dir", server.directory) == 0
+        server.start()
+        server.wait_restored(cleared)  # There was no clear to forget.
+
+        clear(server)
+        server.stop()
+        assert run_akv("namespace", "prune", "--yes", "--dir", server.directory) == 0
+        server.start()
+        assert GenerationsFile(server.directory / "server").read()[0].clears == {}
+        assert server.restore(cleared) == 0
+        stored_since = server.store()
+        server.stop()
+        server.start()
+        server.wait_restored(stored_since)
 
 
 def test_drives_that_outlive_the_record_of_a_clear_start_empty_once_confirmed(short_path: Path) -> None:
@@ -165,6 +214,9 @@ def test_a_clear_reaches_a_peer_that_was_down_through_another_peer(short_path: P
 
 
 def test_a_broken_answer_changes_nothing_but_the_alarms(short_path: Path) -> None:
+    """Threat model: a peer cannot stop another server, displace that server's own cards or change its
+    settings with an answer.
+    """
     with peer_group(short_path, 2) as group:
         first, broken = group.servers
         first.start(*group.options, CAPACITY)
@@ -193,6 +245,9 @@ def test_a_broken_answer_changes_nothing_but_the_alarms(short_path: Path) -> Non
 
 @pytest.mark.parametrize("field", ["clears", "relayed_clears"])
 def test_sharing_and_clears_outlast_a_peer_that_invents_clears(short_path: Path, field: str) -> None:
+    """Threat model: a peer cannot make another server save unbounded state, or block its clears with a flood
+    of invented ones.
+    """
     with peer_group(short_path, 3) as group:
         first, second, third = group.servers
         for server in (first, second):
@@ -223,6 +278,9 @@ def test_sharing_and_clears_outlast_a_peer_that_invents_clears(short_path: Path,
 
 
 def test_an_alarm_names_a_slow_peer_whose_chats_still_hit(short_path: Path) -> None:
+    """Threat model: a peer cannot delay most lookups by more than 25 ms without an alarm, unless there are
+    fewer than six lookups a minute.
+    """
     with peer_group(short_path, 2) as group:
         first, slow = group.servers
         group.start(CAPACITY)
