@@ -22,6 +22,7 @@ from clustercli.call import EXIT_FAILED, CallError, connect
 from clustercli.output import escape_controls, escape_document, to_document
 from clustercli.render.status import banner
 from clustercli.target import Target
+from controlplane.model.alarm_names import ClusterAlarm
 
 READ_SECONDS = 10.0
 CHECK_SECONDS = 90.0
@@ -93,7 +94,7 @@ class Session:
             return self.fetch("alarms", cluster_pb2.ListAlarmsRequest())
         except CallError as error:
             alarm = cluster_pb2.Alarm(
-                name="alarms-unavailable",
+                name=ClusterAlarm.ALARMS_UNAVAILABLE,
                 severity="warning",
                 subject=str(self.target),
                 text=str(error),

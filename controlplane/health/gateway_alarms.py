@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 
 from akv.v1 import cache_pb2
+from controlplane.model.alarm_names import CardAlarm
 from controlplane.model.alarms import (
     AUTH_FAILED,
     CONNECTION_LIMIT,
@@ -30,17 +31,16 @@ def gateway_alarms(serials: Iterable[str], faults: Mapping[str, Mapping[str, int
         if saturated := counts.pop(SATURATED, 0):
             text = f"gateways whose transfers queue for the card: {saturated}"
             remedy = "check the throughput of the card's link and drive, or add cards"
-            yield Alarm("warning", "card-saturated", serial, text, remedy)
+            yield Alarm("warning", CardAlarm.SATURATED, serial, text, remedy)
         if slow := counts.pop(SLOW, 0):
             text = f"gateways that find the card slow: {slow}"
             remedy = "check the load on the card, its drive and link"
-            yield Alarm("warning", "card-slow", serial, text, remedy)
+            yield Alarm("warning", CardAlarm.SLOW, serial, text, remedy)
         if counts:
             listed = ", ".join(f"{count} ({fault})" for fault, count in sorted(counts.items()))
             remedy = _unreachable_remedy(counts)
-            yield Alarm(
-                "warning", "card-unreachable", serial, f"gateways that cannot use the card: {listed}", remedy
-            )
+            text = f"gateways that cannot use the card: {listed}"
+            yield Alarm("warning", CardAlarm.UNREACHABLE, serial, text, remedy)
 
 
 def _unreachable_remedy(faults: Mapping[str, int]) -> str:

@@ -16,6 +16,7 @@ from controlplane.base.files import read_bounded, write_atomically
 from controlplane.base.logging import get_logger
 from controlplane.base.request_errors import RequestError
 from controlplane.health.identify import SubsystemIdentity
+from controlplane.model.alarm_names import CardAlarm
 from controlplane.model.alarms import Alarm
 from controlplane.model.nvme import DEFAULT_DWPD
 from controlplane.model.wear import SAMPLE_SECONDS, Reading, Wear, WearHistory
@@ -117,5 +118,5 @@ def _alarm(serial: str, wear: Wear) -> Alarm:
         f"{wear.dwpd:,.2f} drive writes per day over the last {wear.window_seconds / 3600:.0f} h "
         f"exceed its rating of {wear.rated_dwpd:g}"
     )
-    remedy = "add drives, set max_write_rate, or correct the rating (docs/operate/endurance.md)"
-    return Alarm("warning", "card-wear", serial, text, remedy)
+    remedy = "add drives, set max_write_rate, or correct the rating (docs/guide/storage.md#limit-the-wear)"
+    return Alarm("warning", CardAlarm.WEAR, serial, text, remedy)

@@ -6,14 +6,13 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Literal
 
+from controlplane.model.alarm_names import CardAlarm, ClusterAlarm, ServerAlarm
 from controlplane.model.nvme import DriveWarning
 
 Severity = Literal["critical", "warning"]
 
 # The alarm of a server that is starting. It replaces the alarms about the processes that do not serve yet.
-STARTING = "starting"
-CLOCK_WRONG = "clock-wrong"
-IDENTITY_CONFLICT = "identity-conflict"
+STARTING = ServerAlarm.STARTING.value
 # Prefix of the health record's `reason` when a card is sick because its drive failed.
 DRIVE_FAILED = "drive failed"
 # Prefix of the health record's `reason` when a card is sick because its addresses do not answer pings.
@@ -27,7 +26,7 @@ AUTH_FAILED = "auth-failed"
 TLS_FAILED = "tls-failed"
 TLS_REMEDY = (
     "if the card's host runs an earlier release, or the card is hardware without TLS or has no secret, allow "
-    "plain TCP with --allow-plain-tcp or allow_plain_tcp (docs/deploy/security.md#allow-plain-tcp); "
+    "plain TCP with --allow-plain-tcp or allow_plain_tcp (docs/cluster/security.md#allow-plain-tcp); "
     "otherwise, compare the secrets, and find what alters the traffic to the card"
 )
 CONNECTION_LIMIT = "connection-limit"
@@ -36,7 +35,9 @@ INCOMPATIBLE_VERSION = "incompatible-version"
 # that repeated rejections produce one continuous alarm.
 REJECTION_SECONDS = 60.0
 MAX_REJECTIONS = 32
-_DRIVE_REMEDY = "check that drive, and replace it if the fault lasts (docs/runbooks/repair.md)"
+_DRIVE_REMEDY = (
+    "check that drive, and replace it if the fault lasts (docs/guide/storage.md#when-a-drive-fails)"
+)
 _FULL_REMEDY = (
     "the card serves its blocks, but stores none until there is space; free space on the volume, raise the "
     "quota, or restart with a lower --capacity, which empties the card"
@@ -45,7 +46,10 @@ _FULL_REMEDY = (
 
 @dataclass(frozen=True, slots=True, order=True)
 class Alarm:
-    """One alarm. `name` is a stable id from docs/troubleshoot/alerts.md. Critical alarms sort first."""
+    """One alarm. Critical alarms sort first.
+
+    `name` is a member of an enum in `alarm_names`, or a name that a host of another release has reported.
+    """
 
     severity: Severity
     name: str
@@ -59,14 +63,14 @@ def drive_alarms(serial: str, warnings: Iterable[DriveWarning]) -> Iterator[Alar
     for warning in warnings:
         text = f"{warning.drive}: {warning.reason}"
         remedy = _FULL_REMEDY if warning.full else _DRIVE_REMEDY
-        yield Alarm("warning", f"drive-{warning.state}", serial, text, remedy)
+        yield Alarm("warning", CardAlarm(f"drive-{warning.state}"), serial, text, remedy)
 
 
 def change_alarm(host: str, token: str, kept: str = "the blocks that its log names") -> Alarm:
     """Return the alarm of a host that has started without a change, which would have discarded `kept`."""
     text = f"the server has started without a change that would discard {kept}"
     remedy = f"to make the change, restart with --discard-blocks {token}; to keep the blocks, undo it"
-    return Alarm("warning", "change-unconfirmed", host, text, remedy)
+    return Alarm("warning", ServerAlarm.CHANGE_UNCONFIRMED, host, text, remedy)
 
 
 class RejectedIdentities:
@@ -78,7 +82,7 @@ class RejectedIdentities:
     def record(self, subject: str, text: str, remedy: str, now: float) -> None:
         """Record the latest rejection of `subject`. Only the newest `MAX_REJECTIONS` subjects are kept."""
         self._latest.pop(subject, None)
-        self._latest[subject] = now, Alarm("critical", IDENTITY_CONFLICT, subject, text, remedy)
+        self._latest[subject] = now, Alarm("critical", ClusterAlarm.IDENTITY_CONFLICT, subject, text, remedy)
         if len(self._latest) > MAX_REJECTIONS:
             del self._latest[next(iter(self._latest))]
 

@@ -9,12 +9,13 @@ from typing import Annotated, NamedTuple
 from pydantic import AfterValidator, Field
 
 from controlplane.base.text import printable
-from controlplane.model.alarms import INCOMPATIBLE_VERSION, Alarm
+from controlplane.model.alarm_names import CardAlarm
+from controlplane.model.alarms import Alarm
 from controlplane.model.compatibility import refusal_between, release_number
 
 MAX_REFUSALS = 16
 MAX_REFUSAL_CHARS = 512
-_REMEDY = "follow docs/operate/upgrade.md"
+_REMEDY = "follow docs/reference/compatibility.md"
 
 
 _Name = Annotated[str, Field(max_length=64), AfterValidator(printable)]
@@ -85,4 +86,4 @@ class ClusterReleases:
 
 
 def refusal_alarm(subject: str, refusal: str) -> Alarm:
-    return Alarm("warning", INCOMPATIBLE_VERSION, subject, refusal, _REMEDY)
+    return Alarm("warning", CardAlarm.INCOMPATIBLE_VERSION, subject, refusal, _REMEDY)

@@ -38,7 +38,8 @@ from controlplane.etcd.membership import Member, list_members
 from controlplane.etcd.pki_records import NAMES_PREFIX, read_names
 from controlplane.health.gateway_alarms import gateway_alarms, gateway_version_alarms
 from controlplane.health.wear import WearMonitor
-from controlplane.model.alarms import CLOCK_WRONG, Alarm
+from controlplane.model.alarm_names import ClusterAlarm
+from controlplane.model.alarms import Alarm
 from controlplane.model.cards import CardRecord, ClusterSnapshot, Health, HealthRecord, HostRecord
 from controlplane.model.events import ClusterEvent
 from controlplane.model.slots import LAYOUT_VERSION, SlotPlan, fingerprint, plan_slots
@@ -157,9 +158,8 @@ class ClusterQueries:
                 alarms += certificate_alarms(await read_names(client, seconds=READ_SECONDS), time.time())
             except RecordError as error:
                 prefix = NAMES_PREFIX.decode()
-                alarms.append(
-                    Alarm("warning", "invalid-record", prefix, str(error), "correct the record with etcdctl")
-                )
+                remedy = "correct the record with etcdctl"
+                alarms.append(Alarm("warning", ClusterAlarm.INVALID_RECORD, prefix, str(error), remedy))
             except StoreError as error:
                 state = replace(state, snapshot=None, leader="", error=str(error))
         own_clock = self._credentials.alarms()
@@ -167,14 +167,13 @@ class ClusterQueries:
         alarms += gateway_version_alarms(reports)
         alarms += quota_alarms(reports.over_quota)
         for alarm in quorum_alarms(state):
-            unreliable = own_clock and alarm.name in {"no-quorum", "member-down"}
+            unreliable = own_clock and alarm.name in {ClusterAlarm.NO_QUORUM, ClusterAlarm.MEMBER_DOWN}
             alarms.append(replace(alarm, remedy=WRONG_CLOCK_REMEDY) if unreliable else alarm)
-        wrong_clocks = {alarm.subject for alarm in alarms if alarm.name == CLOCK_WRONG}
+        wrong_clocks = {alarm.subject for alarm in alarms if alarm.name == ClusterAlarm.CLOCK_WRONG}
         alarms += await self._service_alarms(state, membership.host, wrong_clocks)
         if problem := self._local.problem:
-            alarms.append(
-                Alarm("warning", "member-down", membership.host, problem, "read etcd.log on that host")
-            )
+            remedy = "read etcd.log on that host"
+            alarms.append(Alarm("warning", ClusterAlarm.MEMBER_DOWN, membership.host, problem, remedy))
         return cluster_pb2.ListAlarmsResponse(
             alarms=[cluster_pb2.Alarm(**asdict(alarm)) for alarm in sorted(set(alarms))],
             stale=state.stale,

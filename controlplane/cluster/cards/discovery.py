@@ -24,6 +24,7 @@ from controlplane.etcd.cluster_records import (
 )
 from controlplane.etcd.writes import delete_card, write_card
 from controlplane.health.card_cli import CardCli, CardCliError, ListedCard
+from controlplane.model.alarm_names import ClusterAlarm
 from controlplane.model.alarms import Alarm, change_alarm, drive_alarms
 from controlplane.model.card_check import (
     CardCheck,
@@ -236,7 +237,7 @@ class CardDiscovery:
         alarms += (change_alarm(host, token) for token in sorted(tokens))
         if self._cli_state.last is not None and not self._settings.witness:
             text = f"the host's card records are not updated: {self._cli_state.last}"
-            alarms.append(Alarm("warning", "card-cli-failed", host, text, "correct AWC_CARD_CLI"))
+            alarms.append(Alarm("warning", ClusterAlarm.CARD_CLI_FAILED, host, text, "correct AWC_CARD_CLI"))
         return alarms
 
     async def list_cards(self) -> tuple[ListedCard, ...] | None:

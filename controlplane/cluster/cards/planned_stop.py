@@ -8,6 +8,7 @@ from dataclasses import replace
 
 from akv.v1 import cache_pb2 as pb
 from controlplane.cluster.cards.admin import routable_slots, writable_serials
+from controlplane.model.alarm_names import ClusterAlarm
 from controlplane.model.alarms import CONNECTION_LIMIT, SATURATED, SLOW, Alarm
 from controlplane.model.cards import ClusterSnapshot, PlannedStop, RegistryEntry
 
@@ -140,7 +141,7 @@ class StopTracker:
         text = f"the card takes no new data: it is draining for a stop of {self._host} that has not happened"
         remedy = f"restart the card, or run clustercli drain_host -n {self._host} --undo"
         return [
-            Alarm("warning", "drain-without-stop", entry.serial, text, remedy)
+            Alarm("warning", ClusterAlarm.DRAIN_WITHOUT_STOP, entry.serial, text, remedy)
             for entry, since in self._first_seen.items()
             if (stop := entry.planned_stop) is not None
             and stop.host == self._host

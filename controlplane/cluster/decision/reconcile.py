@@ -33,6 +33,7 @@ from controlplane.cluster.membership.planner import (
 )
 from controlplane.cluster.membership.view import ClusterView, Probe, member_views
 from controlplane.etcd.membership import MEMBER_CALL_SECONDS, Member
+from controlplane.model.alarm_names import ClusterAlarm
 from controlplane.model.alarms import Alarm
 
 # Minimum remaining time of the leader's lease when a membership change is sent.
@@ -86,7 +87,7 @@ def blocked_alarms(state: State) -> list[Alarm]:
     if term is None or term.blocked is None or term.planned_at - term.blocked_since < BLOCKED_SECONDS:
         return []
     remedy = "correct the cause; the leader then retries the change automatically"
-    return [Alarm("warning", "membership-blocked", "etcd", term.blocked, remedy)]
+    return [Alarm("warning", ClusterAlarm.MEMBERSHIP_BLOCKED, "etcd", term.blocked, remedy)]
 
 
 def _count_cycle(cycle: Cycle, view: ClusterView, probes: Mapping[int, Probe], term: Term) -> Term:

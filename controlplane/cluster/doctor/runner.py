@@ -30,6 +30,7 @@ from controlplane.etcd.membership import MemberStatus
 from controlplane.health.card_cli import CardCli, ListedCard
 from controlplane.health.findings import Finding, failed, ok, skipped, warning
 from controlplane.health.gateway_checks import check_gateway_encryption, check_gateway_speed
+from controlplane.model.alarm_names import ClusterAlarm
 from controlplane.security.credentials import CredentialFiles
 from controlplane.security.exporter_tls import scraper_tls
 
@@ -117,7 +118,7 @@ class HostDoctor:
         The cluster tolerates an etcd member that is down, so `member-down` is a failure only on that member's
         own host.
         """
-        own_member_is_down = alarm.name == "member-down" and alarm.subject == self._settings.host
+        own_member_is_down = alarm.name == ClusterAlarm.MEMBER_DOWN and alarm.subject == self._settings.host
         return alarm.severity == "critical" or own_member_is_down
 
     async def _gateways(self) -> list[Finding]:

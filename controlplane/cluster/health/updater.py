@@ -28,6 +28,7 @@ from controlplane.etcd.client import EtcdClient
 from controlplane.etcd.cluster_records import read_checks
 from controlplane.etcd.election import Leadership
 from controlplane.etcd.writes import delete_health, write_health
+from controlplane.model.alarm_names import ClusterAlarm
 from controlplane.model.alarms import Alarm
 from controlplane.model.card_check import NO_ANSWER, CardCheck
 from controlplane.model.cards import CardRecord, ClusterSnapshot, Health, HealthRecord
@@ -244,7 +245,7 @@ class HealthUpdater:
             log.warning(event, subject=subject, reason=reason)
             self._events.record("alarm", subject, f"{event}: {reason}")
             self._alarms[event, subject] = Alarm(
-                "warning", event.replace(" ", "-"), subject, reason, _REMEDIES[event]
+                "warning", ClusterAlarm(event.replace(" ", "-")), subject, reason, _REMEDIES[event]
             )
         for event, subject in changes.resolved:
             del self._alarms[event, subject]

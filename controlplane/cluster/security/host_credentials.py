@@ -20,7 +20,8 @@ from controlplane.base.logging import ChangeDetector, get_logger
 from controlplane.base.request_errors import RequestError
 from controlplane.cluster.settings import MTLS, ClusterSettings
 from controlplane.etcd.endpoints import CredentialsSource
-from controlplane.model.alarms import CLOCK_WRONG, Alarm
+from controlplane.model.alarm_names import ClusterAlarm
+from controlplane.model.alarms import Alarm
 from controlplane.security import pki
 from controlplane.security.credentials import (
     CredentialFiles,
@@ -101,7 +102,8 @@ class HostCredentials:
                 f"the host cannot open connections, because its clock shows {self._now():%Y-%m-%d %H:%MZ} "
                 f"({error})"
             )
-            return [Alarm("critical", CLOCK_WRONG, self._host, text, "correct that host's clock")]
+            remedy = "correct that host's clock"
+            return [Alarm("critical", ClusterAlarm.CLOCK_WRONG, self._host, text, remedy)]
         except CredentialsError:  # `renew_when_due` logs this error
             pass
         return []

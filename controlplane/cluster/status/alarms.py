@@ -12,9 +12,9 @@ from controlplane.cluster.membership.connectivity import blocked_message, is_blo
 from controlplane.cluster.membership.monitor import QuorumState
 from controlplane.cluster.membership.view import MemberState, cluster_releases
 from controlplane.etcd.pki_records import NameRecord
+from controlplane.model.alarm_names import CardAlarm, ClusterAlarm
 from controlplane.model.alarms import (
     DRIVE_FAILED,
-    IDENTITY_CONFLICT,
     LOSS,
     NOT_REACHED_SINCE,
     Alarm,
@@ -51,12 +51,12 @@ def quorum_alarms(state: QuorumState) -> Iterator[Alarm]:
     """Yield the alarms about etcd and its members, and those that hosts have reported."""
     if state.snapshot is None:
         text = f"this host reaches no quorum ({state.error})"
-        yield Alarm("critical", "no-quorum", "etcd", text, NO_QUORUM_REMEDY)
+        yield Alarm("critical", ClusterAlarm.NO_QUORUM, "etcd", text, NO_QUORUM_REMEDY)
     elif not state.leader:
         remedy = "an election takes a few seconds; if it takes longer, read the hosts' logs"
-        yield Alarm("warning", "no-leader", "cluster", "no host is updating card health", remedy)
+        yield Alarm("warning", ClusterAlarm.NO_LEADER, "cluster", "no host is updating card health", remedy)
     for kind in state.etcd_alarms:
-        yield Alarm("critical", f"etcd-{kind.lower()}", "etcd", *_ETCD_ALARMS[kind])
+        yield Alarm("critical", ClusterAlarm(f"etcd-{kind.lower()}"), "etcd", *_ETCD_ALARMS[kind])
     yield from _member_alarms(state)
     yield from _reported_alarms(state)
     for host, refusal in cluster_releases(state.live_members, state.reports).refused.items():
@@ -74,21 +74,22 @@ def _member_alarms(state: QuorumState) -> Iterator[Alarm]:
         if result is MemberState.FOREIGN:
             text = f"another etcd member responds at {member.client_urls[0]}"
             remedy = "stop the other etcd member, or run remove_node for this host"
-            yield Alarm("critical", IDENTITY_CONFLICT, host, text, remedy)
+            yield Alarm("critical", ClusterAlarm.IDENTITY_CONFLICT, host, text, remedy)
         elif result is MemberState.NO_LEADER:
             text = "the host's etcd member is running but has no Raft leader"
             remedy = "check the member's connections to the other members"
-            yield Alarm("warning", "member-down", host, text, remedy)
+            yield Alarm("warning", ClusterAlarm.MEMBER_DOWN, host, text, remedy)
         elif result is MemberState.UNRESOLVED:
             text = f"the name in {url} does not resolve, so the etcd member is not replaced automatically"
-            yield Alarm(
-                "warning", "member-down", host, text, "start the host, repair DNS, or run remove_node"
-            )
+            remedy = "start the host, repair DNS, or run remove_node"
+            yield Alarm("warning", ClusterAlarm.MEMBER_DOWN, host, text, remedy)
         elif result is not MemberState.STARTED:
-            yield Alarm("warning", "member-down", host, f"the host's etcd member is {result}", _HOST_REMEDY)
+            text = f"the host's etcd member is {result}"
+            yield Alarm("warning", ClusterAlarm.MEMBER_DOWN, host, text, _HOST_REMEDY)
     for record in state.snapshot.hosts if state.snapshot is not None else ():
         if record.enabled and record.host not in with_member:
-            yield Alarm("warning", "member-missing", record.host, "the host has no etcd member", _HOST_REMEDY)
+            text = "the host has no etcd member"
+            yield Alarm("warning", ClusterAlarm.MEMBER_MISSING, record.host, text, _HOST_REMEDY)
 
 
 def _reported_alarms(state: QuorumState) -> Iterator[Alarm]:
@@ -99,9 +100,10 @@ def _reported_alarms(state: QuorumState) -> Iterator[Alarm]:
         text = blocked_message(state.reports, source, target)
         if is_rejected(state.reports, source.id, target.id):
             remedy = "compare the clocks of both hosts, and their certificates with clustercli pki show"
-            yield Alarm("warning", "peer-tls-failed", target.name, text, remedy)
+            yield Alarm("warning", ClusterAlarm.PEER_TLS_FAILED, target.name, text, remedy)
         else:
-            yield Alarm("warning", "peer-unreachable", target.name, text, f"open that port to {source.name}")
+            remedy = f"open that port to {source.name}"
+            yield Alarm("warning", ClusterAlarm.PEER_UNREACHABLE, target.name, text, remedy)
     for report in state.reports.values():
         if any(member.id == report.member_id for member in state.live_members):
             yield from report.alarms
@@ -112,13 +114,8 @@ def _reported_alarms(state: QuorumState) -> Iterator[Alarm]:
 def service_alarm(host: str, api: str) -> Alarm:
     """Return the alarm for a host whose etcd member responds while its service does not."""
     text = f"the host's etcd member is running, but awide-cluster does not respond at {api}"
-    return Alarm(
-        "warning",
-        "service-unreachable",
-        host,
-        text,
-        "restart awide-cluster on that host, compare the clocks, or open that port",
-    )
+    remedy = "restart awide-cluster on that host, compare the clocks, or open that port"
+    return Alarm("warning", ClusterAlarm.SERVICE_UNREACHABLE, host, text, remedy)
 
 
 def card_alarms(snapshot: ClusterSnapshot, checks: Iterable[CardCheck]) -> Iterator[Alarm]:
@@ -127,32 +124,33 @@ def card_alarms(snapshot: ClusterSnapshot, checks: Iterable[CardCheck]) -> Itera
     for check in checks:
         if check.host in enabled and check.state in {"mismatch", "duplicate"}:
             text = f"{check.host} {check.device}: {check.text}"
-            yield Alarm("critical", IDENTITY_CONFLICT, check.xdp_serial, text, "see clustercli cards")
+            remedy = "see clustercli cards"
+            yield Alarm("critical", ClusterAlarm.IDENTITY_CONFLICT, check.xdp_serial, text, remedy)
     for problem in snapshot.problems:
         remedy = (
             "for the record of a namespace or of the generations, run clustercli namespace prune, because "
             "deleting such a record undoes clears; correct or delete any other record with etcdctl"
         )
-        yield Alarm("warning", "invalid-record", "etcd", problem, remedy)
+        yield Alarm("warning", ClusterAlarm.INVALID_RECORD, "etcd", problem, remedy)
     index = SnapshotIndex(snapshot)
     health = {(record.host, record.device, record.xdp_serial): record for record in snapshot.health}
     surplus = plan_slots(snapshot.registry, snapshot.card_limit).surplus
     for entry in snapshot.registry:
         lookup = index.find(entry, ActiveRecord())
         for problem in lookup.problems:
-            yield Alarm(
-                "warning", IDENTITY_CONFLICT, entry.serial, problem, "list each serial on one host only"
-            )
+            remedy = "list each serial on one host only"
+            yield Alarm("warning", ClusterAlarm.IDENTITY_CONFLICT, entry.serial, problem, remedy)
         card = lookup.record
         if card is None or card.host not in enabled:
             remedy = f"list the card on an enabled host again, or run clustercli cards forget {entry.serial}"
-            yield Alarm("warning", "card-missing", entry.serial, "no enabled host lists the card", remedy)
+            text = "no enabled host lists the card"
+            yield Alarm("warning", ClusterAlarm.CARD_MISSING, entry.serial, text, remedy)
             continue
         if entry.serial in surplus:
             yield _no_slot_alarm(card, snapshot.card_limit)
         verdict = health.get((card.host, card.device, entry.serial))
         if verdict is not None and verdict.health_xdp is not Health.HEALTHY:
-            name = f"card-{verdict.health_xdp.name.lower()}"
+            name = CardAlarm(f"card-{verdict.health_xdp.name.lower()}")
             remedy = _health_remedy(card.host, verdict.reason)
             yield Alarm("warning", name, entry.serial, verdict.reason, remedy)
 
@@ -170,7 +168,7 @@ def _no_slot_alarm(card: CardRecord, limit: int) -> Alarm:
     remedy = "free a slot with clustercli cards forget SERIAL"
     if limit < MAX_CARD_LIMIT:
         remedy = f"run clustercli cards limit {MAX_CARD_LIMIT}, or {remedy}"
-    return Alarm("critical", "card-without-slot", card.xdp_serial, text, remedy)
+    return Alarm("critical", CardAlarm.WITHOUT_SLOT, card.xdp_serial, text, remedy)
 
 
 def quota_alarms(names: Iterable[str]) -> Iterator[Alarm]:
@@ -178,7 +176,7 @@ def quota_alarms(names: Iterable[str]) -> Iterator[Alarm]:
     for name in names:
         text = "some gateways with this certificate are missing from namespace, drain and card reports"
         remedy = "spread the gateways over more certificates, or run pki revoke if this certificate is abused"
-        yield Alarm("warning", "reports-refused", name, text, remedy)
+        yield Alarm("warning", ClusterAlarm.REPORTS_REFUSED, name, text, remedy)
 
 
 def namespace_alarms(snapshot: ClusterSnapshot) -> Iterator[Alarm]:
@@ -189,7 +187,7 @@ def namespace_alarms(snapshot: ClusterSnapshot) -> Iterator[Alarm]:
                 f"gateways with this certificate have cleared {count} namespaces; a clear of any further "
                 "namespace takes effect only on the gateway that receives the clear"
             )
-            yield Alarm("warning", "clear-quota", owner, text, "run clustercli namespace prune")
+            yield Alarm("warning", ClusterAlarm.CLEAR_QUOTA, owner, text, "run clustercli namespace prune")
 
 
 def certificate_alarms(names: Iterable[NameRecord], now: float) -> Iterator[Alarm]:
@@ -198,7 +196,8 @@ def certificate_alarms(names: Iterable[NameRecord], now: float) -> Iterator[Alar
         lifetime = 0.0 if record.issued is None else record.expires - record.issued
         if record.revoked or record.expires - now > lifetime * OVERDUE_SHARE:
             continue
-        name = "certificate-expired" if record.expires < now else "certificate-expiring"
+        has_expired = record.expires < now
+        name = ClusterAlarm.CERTIFICATE_EXPIRED if has_expired else ClusterAlarm.CERTIFICATE_EXPIRING
         expiry = datetime.fromtimestamp(record.expires, UTC)
         text = f"the {record.role} certificate is valid until {expiry:%Y-%m-%d %H:%M:%SZ} and was not renewed"
         renew = "read that host's log" if record.role == Role.HOST else "run clustercli pki renew --dir DIR"

@@ -1,4 +1,4 @@
-"""The alarms of one server (docs/troubleshoot/alerts.md). No I/O."""
+"""The alarms of one server (docs/reference/alarms.md). No I/O."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ from dataclasses import replace
 
 from controlplane.gateway.reporter import lasting_fault
 from controlplane.health.gateway_alarms import gateway_alarms
-from controlplane.model.alarms import SLOW, STARTING, Alarm, drive_alarms
+from controlplane.model.alarm_names import CardAlarm, ServerAlarm
+from controlplane.model.alarms import SLOW, Alarm, drive_alarms
 from controlplane.server.health.peers import sharing_alarms
 from controlplane.server.health.snapshot import CardState, GatewayState, Snapshot
 
@@ -18,7 +19,7 @@ _DRIVE_REMEDY = (
 )
 _DROPPED_REMEDY = (
     "repair or replace the drive, and then restart akv serve to use the drive again, which empties its card "
-    "(docs/runbooks/repair.md)"
+    "(docs/guide/storage.md#when-a-drive-fails)"
 )
 
 
@@ -28,7 +29,8 @@ def list_alarms(snapshot: Snapshot) -> list[Alarm]:
     for card in snapshot.cards:
         alarms += _card_alarms(card)
     for path, reason in snapshot.unavailable_drives.items():
-        alarms.append(Alarm("warning", "drive-unused", str(path), reason, "once it works, delete this pod"))
+        remedy = "once it works, delete this pod"
+        alarms.append(Alarm("warning", CardAlarm.DRIVE_UNUSED, str(path), reason, remedy))
     explained = {card.serial for card in snapshot.cards if card.problem}
     if snapshot.sharing is not None:
         alarms += sharing_alarms(snapshot.host, snapshot.sharing, snapshot.connections)
@@ -40,24 +42,26 @@ def list_alarms(snapshot: Snapshot) -> list[Alarm]:
     if not snapshot.is_serving:
         remedy = "resolve the other alarms; the engines recompute their prompts meanwhile"
         alarms.append(
-            Alarm("critical", "no-cards", snapshot.host, NOT_CACHING, remedy if alarms else LOG_REMEDY)
+            Alarm(
+                "critical", ServerAlarm.NO_CARDS, snapshot.host, NOT_CACHING, remedy if alarms else LOG_REMEDY
+            )
         )
     if expected := [alarm for alarm in alarms if _is_due_to_start(alarm, snapshot.starting)]:
         alarms = [alarm for alarm in alarms if alarm not in expected]
-        alarms.append(Alarm("warning", STARTING, snapshot.host, "the server is starting", "wait"))
+        alarms.append(Alarm("warning", ServerAlarm.STARTING, snapshot.host, "the server is starting", "wait"))
     return sorted(alarms)
 
 
 def _is_due_to_start(alarm: Alarm, starting: Collection[str]) -> bool:
-    if alarm.name == "no-cards":
+    if alarm.name == ServerAlarm.NO_CARDS:
         return bool(starting)
-    return alarm.name in ("gateway-down", "card-sick") and alarm.subject in starting
+    return alarm.name in (ServerAlarm.GATEWAY_DOWN, CardAlarm.SICK) and alarm.subject in starting
 
 
 def _card_alarms(card: CardState) -> Iterator[Alarm]:
     if card.problem:
         remedy = _DRIVE_REMEDY if any(drive.failed for drive in card.drives) else LOG_REMEDY
-        yield Alarm("warning", "card-sick", card.serial, card.problem, remedy)
+        yield Alarm("warning", CardAlarm.SICK, card.serial, card.problem, remedy)
     for drive in card.drives:
         if drive.warning:
             [alarm] = drive_alarms(card.serial, [drive.warning])
@@ -69,7 +73,7 @@ def _card_alarms(card: CardState) -> Iterator[Alarm]:
 def _gateway_alarms(gateway: GatewayState, explained: Collection[str]) -> Iterator[Alarm]:
     """Yield the gateway's alarms, except for the cards in `explained`, which have a more specific alarm."""
     for process, reason in gateway.problems.items():
-        yield Alarm("critical", "gateway-down", process, reason, LOG_REMEDY)
+        yield Alarm("critical", ServerAlarm.GATEWAY_DOWN, process, reason, LOG_REMEDY)
     for card in gateway.cards:
         if card.serial not in explained and (fault := lasting_fault(card)):
             yield from gateway_alarms([card.serial], {card.serial: {fault: 1}})

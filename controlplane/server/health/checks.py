@@ -16,6 +16,7 @@ from controlplane.gateway.server_paths import Movable, ServerPaths
 from controlplane.gateway.throughput import DRIVE_RATE
 from controlplane.health.findings import Finding, failed, ok, warning
 from controlplane.health.gateway_checks import check_gateway_speed
+from controlplane.model.alarm_names import CardAlarm
 from controlplane.server.components import Server
 from controlplane.server.gateway import Gateway
 from controlplane.server.health.alarms import LOG_REMEDY, list_alarms
@@ -23,7 +24,7 @@ from controlplane.server.health.encryption import check_encryption
 from controlplane.server.health.local_io import check_local_reads, check_local_writes, worker_rate
 from controlplane.server.health.snapshot import Snapshot
 from controlplane.server.peers.clears import COMMON_CLEARS
-from controlplane.server.peers.joining import REPEAT_ADVICE
+from controlplane.server.peers.joining import PRUNE_ADVICE, REPEAT_ADVICE
 
 # A check warns if a card's index has too few entries to fill the drives with blocks of this size. Engines
 # rarely store smaller blocks.
@@ -34,7 +35,7 @@ def check_server(server: Server, gateway: Gateway, snapshot: Snapshot) -> list[F
     """Return the results of all checks. As on a cluster host, each alarm is a finding named `alarm-NAME`."""
     findings = []
     for alarm in list_alarms(snapshot):
-        is_outage = alarm.severity == "critical" or alarm.name == "card-sick"
+        is_outage = alarm.severity == "critical" or alarm.name == CardAlarm.SICK
         report = failed if is_outage else warning
         findings.append(report(f"alarm-{alarm.name}", f"{alarm.subject}: {alarm.text}", alarm.remedy))
     cards = snapshot.connections
@@ -99,7 +100,7 @@ def _check_clears(server: Server) -> Iterator[Finding]:
     table = server.discovery.clears if server.discovery else None
     if table is not None and len(table.clears) >= COMMON_CLEARS:
         text = f"{len(table.clears):,} namespaces are cleared, so further clears reach the peers more slowly"
-        yield warning("clears-full", text, "see docs/operate/tenants.md#free-the-records-of-old-clears")
+        yield warning("clears-full", text, PRUNE_ADVICE)
 
 
 def _check_speed(

@@ -13,6 +13,7 @@ from controlplane.gateway.server_paths import link_of_socket
 from controlplane.health.card_cli import ListedCard
 from controlplane.health.card_metrics import Reading
 from controlplane.health.gateway_alarms import gateway_version_alarms
+from controlplane.model.alarm_names import ServerAlarm
 from controlplane.model.alarms import DRIVE_FAILED, Alarm, change_alarm
 from controlplane.server.card import Card
 from controlplane.server.child import Child
@@ -38,7 +39,9 @@ async def observe(server: Server) -> Snapshot:
         alarms += gateway_version_alarms(server.gateway.reports.summary(time.monotonic(), cards_only=True))
     if server.reload_error is not None:
         remedy = "correct the settings and reload again; the previous settings remain in effect"
-        alarms.append(Alarm("warning", "reload-failed", socket.gethostname(), server.reload_error, remedy))
+        alarms.append(
+            Alarm("warning", ServerAlarm.RELOAD_FAILED, socket.gethostname(), server.reload_error, remedy)
+        )
     if change := server.options.unconfirmed:
         alarms.append(change_alarm(socket.gethostname(), change.token, change.loss))
     starting = _not_failed(server, cards) if was_starting or not server.start_grace.expired else []
@@ -79,7 +82,8 @@ def _socket_alarms(bound: Path) -> list[Alarm]:
     path = link_of_socket(bound) or bound
     if path.is_socket():
         return []
-    return [Alarm("warning", "socket-missing", str(path), "no new engine can connect", "restart akv serve")]
+    remedy = "restart akv serve"
+    return [Alarm("warning", ServerAlarm.SOCKET_MISSING, str(path), "no new engine can connect", remedy)]
 
 
 async def _observe_gateway(gateway: Gateway | None) -> GatewayState | None:

@@ -1,23 +1,26 @@
-"""The alarms about a server's peers (docs/troubleshoot/alerts.md). No I/O."""
+"""The alarms about a server's peers (docs/reference/alarms.md). No I/O."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
 from akv.v1.dataplane_pb2 import CardStatus
+from controlplane.model.alarm_names import CardAlarm, PeerAlarm
 from controlplane.model.alarms import AUTH_FAILED, SLOW, TLS_FAILED, TLS_REMEDY, Alarm
 from controlplane.model.nvme import MAX_CARD_LIMIT
 from controlplane.server.health.snapshot import SharingState
+from controlplane.server.peers.joining import PRUNE_ADVICE
 from controlplane.server.peers.lookups import LATE_SECONDS
 from controlplane.server.peers.table import Peer
 
 _DUPLICATE_REMEDY = (
-    "one server is a copy of the other; restart one of them with blank drives, and without its drives.json"
+    "one server is a copy of the other; stop one of them, and empty it with `akv remove`, and its block "
+    "devices with `akv serve --force`"
 )
 _UNLISTED_REMEDY = "give every server the same --peers, and restart the servers whose list changed"
 _REFUSED_REMEDY = (
     "if the alarm lasts, stop the peer or the client there that clears so many namespaces; if it still "
-    "lasts, see docs/operate/tenants.md#free-the-records-of-old-clears"
+    f"lasts, {PRUNE_ADVICE}"
 )
 _SLOW_REMEDY = (
     "check the peer's load and the network; until then, stop the peer, or lower lookup_timeout_ms here"
@@ -28,13 +31,14 @@ def sharing_alarms(host: str, sharing: SharingState, connections: Sequence[CardS
     """Yield the alarms about all names and peers, given the gateway's connections to its cards."""
     for name, error in sharing.name_errors.items():
         remedy = "correct --peers or repair DNS; the name keeps its previous addresses meanwhile"
-        yield Alarm("warning", "peer-unresolved", name, error, remedy)
+        yield Alarm("warning", PeerAlarm.UNRESOLVED, name, error, remedy)
     for address, name in sharing.unlisted.items():
         text = f"{name} uses this server's cards, but is missing from this server's --peers"
-        yield Alarm("warning", "peer-unlisted", address, text, _UNLISTED_REMEDY)
+        yield Alarm("warning", PeerAlarm.UNLISTED, address, text, _UNLISTED_REMEDY)
     if sharing.has_lost_clears:
         text = "the saved clears were damaged, so this server has lost its blocks and shares none"
-        yield Alarm("warning", "clears-lost", host, text, "restart akv serve, which then empties its cards")
+        remedy = "restart akv serve, which then empties its cards"
+        yield Alarm("warning", PeerAlarm.CLEARS_LOST, host, text, remedy)
     for peer in sharing.peers:
         yield from _peer_alarms(peer, connections)
 
@@ -53,17 +57,17 @@ def _peer_alarms(peer: Peer, connections: Sequence[CardStatus]) -> Iterator[Alar
         return
     if peer.duplicates:
         text = f"another server has a card with the same serial: {', '.join(peer.duplicates)}"
-        yield Alarm("warning", "duplicate-serial", peer.address, text, _DUPLICATE_REMEDY)
+        yield Alarm("warning", PeerAlarm.DUPLICATE_SERIAL, peer.address, text, _DUPLICATE_REMEDY)
     if peer.without_slot:
         text = f"the gateway has {MAX_CARD_LIMIT} cards, and cannot add {', '.join(peer.without_slot)}"
         remedy = "divide the servers into smaller groups of peers, or raise --drives-per-card"
-        yield Alarm("warning", "card-without-slot", peer.address, text, remedy)
+        yield Alarm("warning", CardAlarm.WITHOUT_SLOT, peer.address, text, remedy)
     if peer.answer is not None and not peer.answer.lists_caller:
         text = f"this server is missing from the --peers of {peer.answer.host}, which gets none of its blocks"
-        yield Alarm("warning", "peer-unlisted", peer.address, text, _UNLISTED_REMEDY)
+        yield Alarm("warning", PeerAlarm.UNLISTED, peer.address, text, _UNLISTED_REMEDY)
     if peer.excess_clears:
         text = f"this server has refused {peer.excess_clears} of the peer's clears"
-        yield Alarm("warning", "clears-refused", peer.address, text, _REFUSED_REMEDY)
+        yield Alarm("warning", PeerAlarm.CLEARS_REFUSED, peer.address, text, _REFUSED_REMEDY)
     yield from _card_alarms(peer, connections)
 
 
@@ -76,14 +80,15 @@ def _card_alarms(peer: Peer, connections: Sequence[CardStatus]) -> Iterator[Alar
             f"{host} takes more than {LATE_SECONDS * 1000:g} ms for most lookups, which can also delay this "
             "server's own conversations"
         )
-        yield Alarm("warning", "peer-slow", peer.address, text, _SLOW_REMEDY)
+        yield Alarm("warning", PeerAlarm.SLOW, peer.address, text, _SLOW_REMEDY)
     elif any(card.active and card.fault == SLOW for card in cards):
         text = f"a card of {host} is slow, which delays the conversations that only this card has"
-        yield Alarm("warning", "peer-slow", peer.address, text, "check the peer's drives, load and network")
+        remedy = "check the peer's drives, load and network"
+        yield Alarm("warning", PeerAlarm.SLOW, peer.address, text, remedy)
     for card in cards:
         if card.fault and not card.active:
             text = f"the gateway cannot use the card of {host} at {card.path} ({card.fault})"
-            yield Alarm("warning", "card-unreachable", card.serial, text, _unreachable_remedy(peer, card))
+            yield Alarm("warning", CardAlarm.UNREACHABLE, card.serial, text, _unreachable_remedy(peer, card))
 
 
 def _unreachable_remedy(peer: Peer, connection: CardStatus) -> str:

@@ -7,13 +7,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from ipaddress import ip_address
-from typing import Annotated, Literal, Self
+from typing import Annotated, Self
 
 from pydantic import AfterValidator, BaseModel, Field, model_validator
 
 from controlplane.base.addresses import canonical_address
 from controlplane.base.text import printable
 from controlplane.gateway.card_names import MAX_PATHS
+from controlplane.model.alarm_names import PeerAlarm
 from controlplane.model.namespace_names import Clear, check_namespace_name
 from controlplane.model.nvme import MAX_CARD_LIMIT, CardPath, Nqn, Serial
 
@@ -122,6 +123,6 @@ class Answer(Versioned, frozen=True, allow_inf_nan=False):
 class Failure:
     """The reason why a peer gave no usable answer, in the terms of an alarm."""
 
-    alarm: Literal["peer-down", "wrong-secret", "peer-incompatible", "peer-invalid"]
+    alarm: PeerAlarm
     text: str
     remedy: str

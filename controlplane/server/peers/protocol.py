@@ -1,4 +1,10 @@
-"""Sends and answers the request for a peer's cards, which is one signed HTTP exchange."""
+"""Sends and answers the request for a peer's cards, which is one signed HTTP exchange.
+
+The request has a random nonce and the address to which it was sent, and is signed with HMAC-SHA-256. A server
+answers only if the connection arrived at that address, and the answer's signature covers the request's. A
+host without the secret can therefore neither replay an answer nor relay the exchange to a real peer. An
+eavesdropper sees host names, addresses, serials and the names of cleared namespaces.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +21,7 @@ from controlplane.base.addresses import HostPort, canonical_address
 from controlplane.base.http.messages import Handler, Request, Response, route
 from controlplane.base.http_connector import read_body
 from controlplane.base.version import package_version
+from controlplane.model.alarm_names import PeerAlarm
 from controlplane.model.compatibility import refusal_between
 from controlplane.server.peers.messages import MAX_CLEARS, Answer, Failure, Inquiry, Versioned
 from controlplane.server.peers.secret import PeerSecret
@@ -33,20 +40,20 @@ _MAX_TOKENS = 6 * MAX_CLEARS
 _INQUIRY_CONTEXT = "inquiry"
 
 _WRONG_SECRET = Failure(
-    "wrong-secret",
+    PeerAlarm.WRONG_SECRET,
     "the peer has a different secret",
     "copy one --secret file to every server, and restart the servers whose file changed",
 )
 _NOT_A_PEER = Failure(
-    "peer-down",
+    PeerAlarm.DOWN,
     f"the answer on port {PEER_PORT} is not from akv serve",
     "correct --peers, or stop the program that uses the port",
 )
 _REFUSALS: dict[int, Failure] = {
     HTTPStatus.FORBIDDEN: _WRONG_SECRET,
-    HTTPStatus.SERVICE_UNAVAILABLE: Failure("peer-down", "the peer is starting", "wait, or read its log"),
+    HTTPStatus.SERVICE_UNAVAILABLE: Failure(PeerAlarm.DOWN, "the peer is starting", "wait, or read its log"),
     HTTPStatus.MISDIRECTED_REQUEST: Failure(
-        "peer-down",
+        PeerAlarm.DOWN,
         "the address forwards connections to a server that has another address",
         "name the server's own address; a container needs the host's network, and a Service must be headless",
     ),
@@ -96,7 +103,7 @@ async def ask(inquiry: Inquiry, secret: PeerSecret) -> Answer | Failure:
 
 def _unreachable(cause: str) -> Failure:
     return Failure(
-        "peer-down",
+        PeerAlarm.DOWN,
         f"port {PEER_PORT} is closed or unreachable ({cause})",
         f"check that `akv serve --peers` runs there, and that TCP port {PEER_PORT} is open; a server with "
         "--card-address listens only at those addresses and on the network of its own --peers",
@@ -131,7 +138,7 @@ def read_answer(body: bytes) -> Answer | Failure:
     try:
         release = Versioned.model_validate_json(body).release
         if refusal := refusal_between(("this server", package_version()), ("the peer", release)):
-            return Failure("peer-incompatible", refusal, "see docs/operate/upgrade.md")
+            return Failure(PeerAlarm.INCOMPATIBLE, refusal, "see docs/reference/compatibility.md")
         return Answer.model_validate_json(body)
     except ValidationError as error:
         return _invalid(describe_error(error))
@@ -148,7 +155,7 @@ def describe_error(error: ValidationError) -> str:
 
 def _invalid(cause: str) -> Failure:
     return Failure(
-        "peer-invalid",
+        PeerAlarm.INVALID,
         f"the peer's answer is ignored, because it is invalid ({cause})",
         "stop that server, and install the same release as on the others",
     )

@@ -61,36 +61,69 @@ enum class CardState : std::uint8_t {
 [[nodiscard]] std::string_view to_string(CardState state) noexcept;
 
 // Cause of a card's degradation or outage. The names are stable because operators alert on them.
+// `make docs` copies the comment above each fault to docs/reference/alarms.md.
 enum class CardFault : std::uint8_t {
   none,
+
   // Faults of a connected card. All except `saturated` and `slow` can open its circuit breaker.
-  saturated,       // the card works, but transfers keep queueing for it
-  slow,            // classified as slow, or a command took more than half of its timeout
-  command_errors,  // unexpected NVMe error status
-  corrupt_values,  // a value failed verification
-  wrong_length,    // a transfer length disagrees with the command or completion
-  wrong_digest,    // digest error; a header digest error also disconnects
+
+  // The card works, but transfers have queued for ten seconds. Check its link and drives, or add cards.
+  saturated,
+  // Commands are overdue, or one took more than half of its timeout. Check the card's drives and network.
+  slow,
+  // Commands fail with an unexpected NVMe status. Check the card's log and drives.
+  command_errors,
+  // Values fail verification, or are lost. Check the card's drives.
+  corrupt_values,
+  // A value or a PDU has an invalid length. Update the card's firmware.
+  wrong_length,
+  // Data was damaged in transit. A damaged header also ends the connection. Check the network.
+  wrong_digest,
+
   // Faults that disconnect a card or prevent it from connecting.
-  no_path,  // no path with a valid address and a supported transport
+
+  // The card has no valid address with a supported transport. See `clustercli cards`.
+  no_path,
+  // The card's address is no longer listed.
   path_removed,
-  unreachable,  // no transport connection, or silent while another path answers
-  hung,         // connected but unresponsive
+  // The connection failed, or one path is silent while another answers. Check the address and the network.
+  unreachable,
+  // The card is connected, but commands or keep-alives time out. Check its drives, or restart the card.
+  hung,
+  // The connection was reset. Check whether the card has crashed.
   reset,
+  // The card closed the connection. Check whether the card has restarted.
   closed,
-  refused,           // Connect or an admin command failed
-  connection_limit,  // Connect failed with Controller Busy
-  auth_failed,       // the card has another secret, or requires a secret and none is set
-  tls_failed,        // the card has no TLS, or a TLS record was invalid
-  terminated,        // the card sent C2HTermReq
+  // Connect or an admin command failed. Check the NQN and the card's allowed hosts.
+  refused,
+  // Connect failed with Controller Busy. Raise the card's `--max-connections`, or lower `thread_pool_size`.
+  connection_limit,
+  // The secret is missing or wrong, or the target cannot prove that it is the card. See
+  // docs/cluster/security.md#authenticate-hosts-to-cards.
+  auth_failed,
+  // The card has no TLS, or the traffic was altered. With `kv-spdk`, the secret may also be wrong. See
+  // docs/cluster/security.md#allow-plain-tcp.
+  tls_failed,
+  // The card sent C2HTermReq. Read the logged reason, and check `nvme_tcp_digests`.
+  terminated,
+  // The card completed an unknown command. Update the card's firmware.
   wrong_id,
-  protocol_error,    // any other NVMe/TCP violation
-  controller_fatal,  // CSTS.CFS is set or CSTS.RDY is clear
+  // The card violated NVMe-oF in another way. Update the card's firmware.
+  protocol_error,
+  // CSTS.CFS is set, or CSTS.RDY is clear. Reset the card.
+  controller_fatal,
+  // The card's NVMe namespaces have changed, so the gateway reconnects.
   namespaces_changed,
+  // Another card responds at this address. Correct the addresses, or `AWC_XDP_SERIALS`.
   wrong_serial,
-  incompatible_version,  // a software card that is more than one release away from the gateway
+  // The software card is more than one release away from the gateway. Upgrade the older program.
+  incompatible_version,
+  // The card has no key-value namespace. Check the card with `akv-nvme identify`.
   no_kv_namespace,
+  // The card granted no I/O queue. Disconnect other hosts, or raise the card's `--max-queues`.
   too_few_queues,
-  local_error,  // a system call failed on this host
+  // A system call failed on the gateway's host. Raise the dataplane's limits.
+  local_error,
 };
 
 // Returns the fault's name with hyphens, such as "command-errors", or "" for none.

@@ -10,6 +10,7 @@ from structlog.testing import capture_logs
 
 from akv.v1.dataplane_pb2 import CardStatus
 from controlplane.health.card_metrics import CardCollector, Reading
+from controlplane.model.alarm_names import PeerAlarm
 from controlplane.model.alarms import Alarm
 from controlplane.model.nvme import CardPath, DriveWarning
 from controlplane.server.card import DriveState
@@ -115,7 +116,7 @@ PEER = Peer(
         (PEER, "", []),
         (PEER, "slow", ["peer-slow"]),
         (PEER, "connect-failed", ["card-unreachable"]),
-        (replace(PEER, failure=Failure("wrong-secret", "", "")), "auth-failed", ["wrong-secret"]),
+        (replace(PEER, failure=Failure(PeerAlarm.WRONG_SECRET, "", "")), "auth-failed", ["wrong-secret"]),
         (replace(PEER, excess_clears=100), "", ["clears-refused"]),
         (replace(PEER, duplicates=("A",)), "", ["duplicate-serial"]),
         (replace(PEER, without_slot=("Q",)), "", ["card-without-slot"]),

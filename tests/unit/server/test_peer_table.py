@@ -8,13 +8,14 @@ import pytest
 
 from akv.v1.dataplane_pb2 import CardStatus
 from controlplane.health.traffic_history import LATENCY_BOUNDS
+from controlplane.model.alarm_names import PeerAlarm
 from controlplane.model.nvme import MAX_CARD_LIMIT, CardPath
 from controlplane.server.peers.callers import UNLISTED_SECONDS, UnlistedCallers
 from controlplane.server.peers.lookups import LookupHistory
 from controlplane.server.peers.messages import MAX_ADDRESSES, Answer, Failure, Inquiry, PeerCard
 from controlplane.server.peers.table import MAX_STRIKES, Peer, update_peers
 
-DOWN = Failure("peer-down", "", "")
+DOWN = Failure(PeerAlarm.DOWN, "", "")
 PATHS = frozenset([CardPath("tcp", "192.0.2.1", "4420")])
 
 
@@ -50,7 +51,7 @@ def serials(peers: Sequence[Peer]) -> dict[str, list[str]]:
     return {peer.address: [card.serial for card in peer.cards] for peer in peers}
 
 
-@pytest.mark.parametrize("failure", [DOWN, Failure("wrong-secret", "", "")])
+@pytest.mark.parametrize("failure", [DOWN, Failure(PeerAlarm.WRONG_SECRET, "", "")])
 def test_a_working_card_survives_the_loss_of_its_name_and_of_all_answers(failure: Failure) -> None:
     peers = update(update(a=answer("1", "A")), a=failure, unlisted="a", usable=["A"], rounds=3 * MAX_STRIKES)
     assert serials(peers) == {"a": ["A"]}

@@ -27,6 +27,7 @@ from controlplane.fleet.leader.fabric.topology import FabricState
 from controlplane.fleet.leader.inventory.facts import FactChange
 from controlplane.fleet.leader.inventory.nodes import Inventory, NodeState
 from controlplane.fleet.leader.store import FleetStore
+from controlplane.model.alarm_names import ClusterAlarm
 from controlplane.model.alarms import Alarm
 from controlplane.model.events import RecordEvent
 
@@ -146,9 +147,8 @@ class FabricScanner:
             links = Counter(link.state for link in state.topology.links)
             if links[topology.UP] < links.total():
                 text = f"links lost: {links[topology.LOST]}, degraded: {links[topology.DEGRADED]}"
-                yield Alarm(
-                    "warning", "fabric-links", name, text, f"see clustercli fleet fabrics show {name}"
-                )
+                remedy = f"see clustercli fleet fabrics show {name}"
+                yield Alarm("warning", ClusterAlarm.FABRIC_LINKS, name, text, remedy)
 
     async def scan_all(self) -> None:
         """Scan every fabric. A fabric that cannot be scanned keeps its last state."""

@@ -1,4 +1,4 @@
-# Prometheus alert rules. Each runbook is a section of the manual.
+# Prometheus alert rules. `make docs` copies each description to the manual's section that `runbook` names.
 # Tests: tests/integration/monitoring/alerts_test.yaml
 groups:
   - name: akv-gateway
@@ -9,7 +9,10 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Prometheus cannot scrape {{ $labels.instance }}."
-          runbook: docs/troubleshoot/alerts.md#akvtargetdown
+          description: >-
+            The alerts that depend on this target cannot fire. Read the log of its process, and check that
+            Prometheus can reach its address.
+          runbook: docs/reference/alarms.md#akvtargetdown
 
       - alert: AkvStatusStale
         expr: time() - xkv_gateway_status_timestamp_seconds > 120
@@ -17,7 +20,10 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The metrics of {{ $labels.instance }} are no longer updated."
-          runbook: docs/troubleshoot/alerts.md#akvstatusstale
+          description: >-
+            Restart `akv-control`. If that process is healthy, check that the clocks of the gateway's host and
+            of Prometheus agree.
+          runbook: docs/reference/alarms.md#akvstatusstale
 
       - alert: AkvDataplaneDown
         expr: xkv_gateway_dataplane_up == 0
@@ -25,7 +31,10 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The dataplane of {{ $labels.instance }} does not respond."
-          runbook: docs/troubleshoot/alerts.md#akvdataplanedown
+          description: >-
+            The engines get only misses. Read the log of `akv-dataplane`, and raise its memory limit if it was
+            killed. If it runs, check that both gateway processes can access the same `dataplane_socket`.
+          runbook: docs/reference/alarms.md#akvdataplanedown
 
       # `akv serve` still answers scrapes while akv-control is down, but without the gateway's metrics.
       - alert: AkvServerCritical
@@ -34,7 +43,9 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} has the alarm {{ $labels.name }}."
-          runbook: docs/troubleshoot/alerts.md#akvservercritical
+          description: >-
+            `akv status` on that server shows the cause and the fix.
+          runbook: docs/reference/alarms.md#akvservercritical
 
       - alert: AkvPeerUnusable
         expr: akv_alarm{name=~"peer-.*|clears-.*|wrong-secret|duplicate-serial|card-without-slot"} == 1
@@ -42,7 +53,10 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has the alarm {{ $labels.name }} for {{ $labels.subject }}."
-          runbook: docs/troubleshoot/alerts.md#akvpeerunusable
+          description: >-
+            A server cannot share blocks with a peer, or a peer harms the server. `akv status` shows the cause
+            and the fix.
+          runbook: docs/reference/alarms.md#akvpeerunusable
 
       # AkvTargetDown and AkvDataplaneDown can miss a crash loop, because one successful scrape resets their
       # timers. The 20-minute range keeps this rule firing while akv-control is down and serves no metrics.
@@ -51,7 +65,11 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The {{ $labels.process }} process of {{ $labels.instance }} keeps crashing or hanging."
-          runbook: docs/troubleshoot/alerts.md#akvgatewayrestarting
+          description: >-
+            A gateway process has restarted three times in 20 minutes, which Kubernetes does not show. Search
+            the container's log for `akv-supervisor`, or the log of `akv serve` for `Process is down`. Exit
+            code 2 means an invalid configuration, and 137 usually a lack of memory.
+          runbook: docs/reference/alarms.md#akvgatewayrestarting
 
       - alert: AkvWorkerStalled
         expr: xkv_gateway_worker_stall_seconds > 5
@@ -59,7 +77,10 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "A worker thread of {{ $labels.instance }} is hung."
-          runbook: docs/troubleshoot/alerts.md#akvworkerstalled
+          description: >-
+            The worker's clients get only misses. Restart `akv-dataplane`. If the stall recurs, check that no
+            other process occupies the cores in `core_list`.
+          runbook: docs/reference/alarms.md#akvworkerstalled
 
       - alert: AkvNoCards
         expr: xkv_gateway_storage_groups_active == 0
@@ -67,7 +88,10 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} can use no card."
-          runbook: docs/troubleshoot/alerts.md#akvnocards
+          description: >-
+            The engines get only misses. If only one gateway is affected, look up the faults in its metric
+            `xkv_gateway_storage_group_fault`. Otherwise run `clustercli get_cluster`.
+          runbook: docs/reference/alarms.md#akvnocards
 
       - alert: AkvCardOutOfService
         expr: count by (job, group) (xkv_gateway_storage_group_active == 0)
@@ -75,7 +99,10 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Card {{ $labels.group }} is out of service on {{ $value }} gateways."
-          runbook: docs/troubleshoot/alerts.md#akvcardoutofservice
+          description: >-
+            The dialogs on that card are misses. `akv status` or `clustercli alarms` shows whether the card is
+            sick, or which fault the gateways have with it.
+          runbook: docs/reference/alarms.md#akvcardoutofservice
 
       - alert: AkvCardErrors
         expr: |
@@ -88,7 +115,9 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Card {{ $labels.group }} keeps failing commands or reconnecting."
-          runbook: docs/troubleshoot/alerts.md#akvcarderrors
+          description: >-
+            Some reads miss, and some writes are lost. The dataplane's log names the card's fault.
+          runbook: docs/reference/alarms.md#akvcarderrors
 
       - alert: AkvCardSaturated
         expr: count by (job, group) (max_over_time(xkv_gateway_storage_group_fault{fault="saturated"}[2m]))
@@ -96,7 +125,11 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Card {{ $labels.group }} is saturated: transfers of {{ $value }} gateways queue for it."
-          runbook: docs/troubleshoot/alerts.md#akvcardsaturated
+          description: >-
+            Compare the card's throughput in `akv stats` with the bandwidth of its link and drives. If the
+            throughput is close to that limit, add cards. Otherwise look for a degraded link. If only one
+            gateway is affected, check that gateway's link and workers.
+          runbook: docs/reference/alarms.md#akvcardsaturated
 
       # Every gateway exports the same counter of the card, and gateways start and stop during the day. The
       # rule therefore takes the highest rate across gateways in each 5-minute step, and sums these over a
@@ -119,7 +152,10 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Card {{ $labels.group }} made {{ $value | humanize }} drive writes in a day, above the rating."
-          runbook: docs/troubleshoot/alerts.md#akvcardwear
+          description: >-
+            Add drives, limit the writes of a namespace, or correct the rating. See
+            docs/guide/storage.md#limit-the-wear.
+          runbook: docs/reference/alarms.md#akvcardwear
 
       - alert: AkvCorruptValues
         expr: |
@@ -129,7 +165,11 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} read values that failed verification."
-          runbook: docs/troubleshoot/alerts.md#akvcorruptvalues
+          description: >-
+            The values were misses, so no wrong block reached an engine. A few are expected after a power
+            failure. If the alert persists, set `nvme_tcp_digests` to `require` to rule out the network. If it
+            still persists, replace the card that has the fault `corrupt-values`.
+          runbook: docs/reference/alarms.md#akvcorruptvalues
 
       - alert: AkvWritesLost
         expr: |
@@ -139,7 +179,10 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} loses {{ $value | humanizePercentage }} of its writes."
-          runbook: docs/troubleshoot/alerts.md#akvwriteslost
+          description: >-
+            Group `xkv_gateway_lost_puts_total` by `reason`. For `no_space`, look for the alarm `drive-full`,
+            or turn on eviction in a hardware card. For `timeout` or `deadline`, add a card or bandwidth.
+          runbook: docs/reference/alarms.md#akvwriteslost
 
       - alert: AkvSlowLookups
         expr: |
@@ -150,14 +193,20 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "More than 1% of the lookups of {{ $labels.instance }} take over 50 ms."
-          runbook: docs/troubleshoot/alerts.md#akvslowlookups
+          description: >-
+            Look for a card with a high queue depth. If the rate of `xkv_gateway_worker_busy_seconds_total` is
+            near `thread_pool_size`, add workers.
+          runbook: docs/reference/alarms.md#akvslowlookups
 
       - alert: AkvSharedMemoryExhausted
         expr: increase(xkv_gateway_arenas_reduced_total[15m]) > 0
         labels: {severity: warning}
         annotations:
           summary: "A client of {{ $labels.instance }} got less shared memory than it requested."
-          runbook: docs/troubleshoot/alerts.md#akvsharedmemoryexhausted
+          description: >-
+            The client uses a slower transfer method. Raise `shared_memory_size`, and the container's memory
+            limit.
+          runbook: docs/reference/alarms.md#akvsharedmemoryexhausted
 
       - alert: AkvClusterStale
         expr: xkv_gateway_cluster_answered == 0
@@ -165,7 +214,10 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} cannot read the cluster."
-          runbook: docs/troubleshoot/alerts.md#akvclusterstale
+          description: >-
+            The gateway keeps using its cards, but a gateway in a new pod would start without cards, so
+            replace no pods. See docs/cluster/gateways.md#troubleshoot.
+          runbook: docs/reference/alarms.md#akvclusterstale
 
       - alert: AkvClusterProblem
         expr: max by (job) (xkv_gateway_cluster_problems) > 0
@@ -173,7 +225,10 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The cluster has invalid records or more cards than its limit (clustercli cards limit)."
-          runbook: docs/troubleshoot/alerts.md#akvclusterproblem
+          description: >-
+            A card may be unused. The gateway's log line `Cluster problem` names the record, and `clustercli
+            alarms` shows the fix.
+          runbook: docs/reference/alarms.md#akvclusterproblem
 
       - alert: AkvPlanNotApplied
         expr: xkv_gateway_plan_in_sync == 0 and xkv_gateway_dataplane_up == 1
@@ -181,7 +236,11 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The dataplane of {{ $labels.instance }} does not serve the current plan."
-          runbook: docs/troubleshoot/alerts.md#akvplannotapplied
+          description: >-
+            If the dataplane logs `Plan refused`, it uses its previous cards. Run one `akv-control` per
+            dataplane, from the same release. If it logs `Plan not served by all workers`, check that the
+            cores of `core_list` are not overloaded.
+          runbook: docs/reference/alarms.md#akvplannotapplied
 
       - alert: AkvSlotPlansDiffer
         expr: |
@@ -192,7 +251,10 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The gateways of {{ $labels.job }} have different slot plans."
-          runbook: docs/troubleshoot/alerts.md#akvslotplansdiffer
+          description: >-
+            The gateways may not find each other's blocks. Compare their `num_dbs` and `cluster_hostname`.
+            Scrape each cluster as a separate job.
+          runbook: docs/reference/alarms.md#akvslotplansdiffer
 
       - alert: AkvReloadFailed
         expr: |
@@ -202,7 +264,10 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The {{ $labels.process }} process of {{ $labels.instance }} rejected its new configuration."
-          runbook: docs/troubleshoot/alerts.md#akvreloadfailed
+          description: >-
+            The process keeps its previous settings, but its next start may fail. The log line `Reload failed`
+            gives the fix.
+          runbook: docs/reference/alarms.md#akvreloadfailed
 
   - name: akv-cluster
     rules:
@@ -215,7 +280,9 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The {{ $labels.certificate }} certificate of {{ $labels.instance }} has under 7 days left."
-          runbook: docs/troubleshoot/alerts.md#akvcertificateexpiring
+          description: >-
+            The process will lose its access to the cluster. See docs/cluster/recover.md#renew-a-certificate.
+          runbook: docs/reference/alarms.md#akvcertificateexpiring
 
       - alert: AkvCardServiceDown
         expr: xdp_service_status == 0
@@ -223,7 +290,9 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The storage service of card {{ $labels.serial }} is not running."
-          runbook: docs/troubleshoot/alerts.md#akvcardservicedown
+          description: >-
+            The dialogs on that card are misses. Start the card, unless you stopped it for maintenance.
+          runbook: docs/reference/alarms.md#akvcardservicedown
 
       - alert: AkvDriveFailed
         expr: max without (error) (xdp_drive_failed) == 1
@@ -231,7 +300,9 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A drive of card {{ $labels.serial }} fails or hangs."
-          runbook: docs/troubleshoot/alerts.md#akvdrivefailed
+          description: >-
+            `akv status` names the drive and the error. See docs/guide/storage.md#when-a-drive-fails.
+          runbook: docs/reference/alarms.md#akvdrivefailed
 
       # A directory that was unavailable when a server's pod started belongs to no card, so it has no serial.
       - alert: AkvDriveUnused
@@ -240,7 +311,10 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Drive {{ $labels.drive }} of {{ $labels.instance }} is slow, full, missing or not in use."
-          runbook: docs/troubleshoot/alerts.md#akvdriveunused
+          description: >-
+            The card is in service. `akv status` shows the alarm `drive-slow`, `drive-unused` or `drive-full`,
+            with its fix.
+          runbook: docs/reference/alarms.md#akvdriveunused
 
       - alert: AkvCardCliFailing
         expr: card_cli_up == 0
@@ -248,7 +322,10 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The card CLI fails on {{ $labels.instance }}."
-          runbook: docs/troubleshoot/alerts.md#akvcardclifailing
+          description: >-
+            The host's cards keep their last known state. The card exporter logs the cause as `card CLI
+            failed`.
+          runbook: docs/reference/alarms.md#akvcardclifailing
 
       - alert: AkvPacketLoss
         expr: ping_loss_percent > 5
@@ -256,4 +333,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Packets from {{ $labels.source }} to {{ $labels.destination }} are lost."
-          runbook: docs/troubleshoot/alerts.md#akvpacketloss
+          description: >-
+            If several hosts lose pings to one destination, check the destination's link. If one host loses
+            pings to every destination, check that host.
+          runbook: docs/reference/alarms.md#akvpacketloss
