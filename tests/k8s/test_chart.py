@@ -120,6 +120,7 @@ def test_listeners_follow_the_probe_ports_and_cover_ipv6_by_default() -> None:
 
 
 def test_exporter_mounts_only_its_certificate_and_the_card_list() -> None:
+    """Threat model: an exporter cannot read the keys of the CA, the host or the cards, or etcd's data."""
     manifests = render("storage-pods", "monitoring.podMonitor.enabled=true")
     mounts = {
         container["name"]: {mount["name"]: mount.get("readOnly") for mount in container["volumeMounts"]}

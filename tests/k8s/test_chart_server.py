@@ -105,6 +105,10 @@ def test_only_devices_make_the_server_privileged() -> None:
     ],
 )
 def test_init_container_mounts_the_drives_common_directory(drives: str, writable: set[str]) -> None:
+    """Threat model: unless the drives' common directory is `/`, the init container cannot write outside that
+    directory and the release's folders, reach the container runtime's socket, or replace the server's state
+    folder or the engines' socket folder with a link.
+    """
     pod = server_pod(f"server.drives={{{drives}}}")
     volumes = {volume["name"]: volume for volume in pod["volumes"]}
     [container] = pod["initContainers"]

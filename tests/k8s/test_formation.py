@@ -48,6 +48,9 @@ def wait_logged(namespace: Namespace, pod: str, container: str, text: str, after
 def test_namespace_gets_credentials_only_once_it_is_allowed(
     cluster: Release, storage: Storage, team: Release
 ) -> None:
+    """Threat model: a Kubernetes namespace cannot read the Secret of the cluster or of another namespace, or
+    receive credentials before it is allowed.
+    """
     pod = team.pods()[0]
     wait_logged(team.namespace, pod.name, "akv-control", "storage.allowedNamespaces")
     team.wait_metric(ANSWERED, 0)
@@ -60,6 +63,9 @@ def test_namespace_gets_credentials_only_once_it_is_allowed(
 
 
 def test_namespace_reads_only_its_own_secret_and_its_engines_none(cluster: Release, team: Release) -> None:
+    """Threat model: a Kubernetes namespace cannot read the Secret of the cluster or of another namespace, or
+    receive credentials before it is allowed.
+    """
     account = ("--namespace=formation", "--as=system:serviceaccount:team:default")
     secrets = [item["metadata"]["name"] for item in cluster.namespace.get("secrets", SECRETS)["items"]]
     assert len(secrets) == 3

@@ -1,4 +1,4 @@
-"""docs/deploy/kubernetes.md on two nodes. The tests share one DaemonSet of `akv serve`, and run in order."""
+"""docs/guide/kubernetes.md on two nodes. The tests share one DaemonSet of `akv serve`, and run in order."""
 
 from __future__ import annotations
 
@@ -220,6 +220,10 @@ def test_new_node_waits_for_its_drive(kubernetes: Kubernetes, release: Release) 
 
 
 def test_init_container_writes_only_to_the_drive_and_akvs_folders(release: Release) -> None:
+    """Threat model: unless the drives' common directory is `/`, the init container cannot write outside that
+    directory and the release's folders, reach the container runtime's socket, or replace the server's state
+    folder or the engines' socket folder with a link.
+    """
     node = Node("node-1")
     device = node.run("findmnt", "--noheadings", "--output=SOURCE", DRIVE).strip()
     node.run("mount", "--mkdir", "--bind", DRIVE, "/mnt/other")

@@ -32,6 +32,9 @@ def host(dist: Path, log_dir: Path) -> Iterator[SystemdHost]:
 
 
 def test_build_of_the_clone_is_installed_through_a_folder_of_wheels(host: SystemdHost, dist: Path) -> None:
+    """Threat model: a network attacker cannot modify a Python package that the installer downloads, or modify
+    a file in `dist/` without also modifying `SHA256SUMS`.
+    """
     host.shell("cp -r /dist/wheels /srv/mirror && echo >>$(ls /srv/mirror/pyyaml* | grep cp311)")
     with pytest.raises(CommandError, match=r"(?s)DO NOT MATCH THE HASHES.*nothing was changed"):
         host.shell(f"PIP_NO_INDEX=1 PIP_FIND_LINKS=/srv/mirror {INSTALL}")

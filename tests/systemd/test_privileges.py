@@ -1,4 +1,4 @@
-"""The installed units work as the users of docs/deploy/security.md, and can do no more than it says."""
+"""The installed units work as the users of docs/cluster/security.md, and can do no more than it says."""
 
 from __future__ import annotations
 
@@ -107,6 +107,10 @@ def host(dist: Path, log_dir: Path) -> Iterator[SystemdHost]:
 
 
 def test_only_the_opener_is_root_and_only_awide_has_the_cluster_keys(host: SystemdHost) -> None:
+    """Threat model: under the installed unit, a gateway cannot read the CA key, or change its settings, its
+    key or the list of drives. As the installed unit, a card cannot read the CA key, or make the root process
+    that opens its drives open any other file.
+    """
     assert_least_privilege(host.shell)
     processes = unit_processes(host.shell, SECRET)
     assert {process.unit for process in processes if not process.readable} == {
@@ -120,6 +124,9 @@ def test_clear_of_the_single_server_still_holds(host: SystemdHost) -> None:
 
 
 def test_gateway_cannot_change_its_settings_or_keys(host: SystemdHost) -> None:
+    """Threat model: under the installed unit, a gateway cannot read the CA key, or change its settings, its
+    key or the list of drives.
+    """
     own = {"/var/lib/akv/server/plan.json", "/run/akv/status.prom"}
     others = [SECRET, f"{CERTIFICATES}.yaml", f"{CERTIFICATES}/key.pem"]
     others += ["/etc/akv", "/etc/akv/serve.env", "/var/lib/akv/drives.json"]
@@ -186,6 +193,10 @@ def test_gpu_host_runs_the_manuals_gateway_from_copied_files(
 
 
 def test_shard_runs_as_the_agents_user_and_outlives_it(host: SystemdHost) -> None:
+    """Threat model: as the installed unit, an agent cannot read the CA key of a cluster host that it runs
+    on.
+    """
+
     def engines() -> list[int]:
         return [process.pid for process in unit_processes(host.shell) if process.command == "sleep 1d "]
 

@@ -1,4 +1,4 @@
-"""docs/deploy/install.md on a host booted with systemd, from the installer to a cache hit."""
+"""docs/cluster/install.md on a host booted with systemd, from the installer to a cache hit."""
 
 from __future__ import annotations
 
@@ -60,6 +60,7 @@ def test_units_serve_a_hit_and_report_the_card_healthy(host: SystemdHost) -> Non
 
 @pytest.mark.parametrize("unit", ["akv-card-exporter", "akv-ping-exporter"])
 def test_exporter_can_read_no_secret_but_its_own(host: SystemdHost, unit: str) -> None:
+    """Threat model: an exporter cannot read the keys of the CA, the host or the cards, or etcd's data."""
     pid = host.show(unit, "MainPID")
     user = host.shell(f"stat --format %u /proc/{pid}")
     enter = f"nsenter --target {pid} --mount setpriv --reuid {user} --regid awide --clear-groups"

@@ -106,6 +106,9 @@ def test_passed_descriptors_are_read_only(rig: Rig, kind: str) -> None:
 
 
 def test_wrong_ticket_gets_no_descriptor(rig: Rig) -> None:
+    """Threat model: a local user cannot obtain the drives' file descriptors without the secret of an
+    authenticated NVMe controller.
+    """
     card = rig.card(rig.files(2))
     with card.host() as host, card.host() as other:
         host.queue()
@@ -123,6 +126,7 @@ def test_wrong_ticket_gets_no_descriptor(rig: Rig) -> None:
 
 @pytest.mark.parametrize("in_backlog", [False, True])
 def test_strangers_lingering_socket_does_not_block_the_card(rig: Rig, in_backlog: bool) -> None:
+    """Threat model: a local user cannot block the card by passing it a file descriptor."""
     card = rig.card(rig.files(1))
     with card.host() as host, ExitStack() as stack:
         ticket = Ticket.of(host)
@@ -158,6 +162,9 @@ def test_queues_beyond_the_cards_limit_are_refused_and_still_hit(rig: Rig) -> No
 
 
 def test_host_gets_no_ticket_before_it_authenticates(rig: Rig) -> None:
+    """Threat model: a local user cannot obtain the drives' file descriptors without the secret of an
+    authenticated NVMe controller.
+    """
     secret = rig.directory / "secret"
     secret.touch(0o600)
     secret.write_text(new_card_key())

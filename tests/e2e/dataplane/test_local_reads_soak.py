@@ -240,6 +240,9 @@ class Soak:
 
 
 def test_no_wrong_foreign_or_late_byte(rig: Rig) -> None:
+    """Threat model: a tenant cannot receive another tenant's data from a local read, even if the card
+    restarts.
+    """
     with ExitStack() as stack:
         soak = Soak(rig, stack)
         soak.run()

@@ -119,6 +119,7 @@ def test_large_values_are_written_locally_and_exactly(rig: Rig, backend: str) ->
 
 @pytest.mark.parametrize("is_encrypted", [False, True])
 def test_card_gets_no_memory_of_an_encrypted_namespace(rig: Rig, is_encrypted: bool) -> None:
+    """Threat model: a card cannot see the engine's keys, or encrypted values."""
     card = rig.card(rig.files(1), capacity=CAPACITY)
     secrets = write_secrets(rig.directory)
     gateway = rig.gateway(card, namespace_secrets=secrets, namespaces={ALICE.name: {"encrypt": is_encrypted}})
@@ -157,6 +158,9 @@ def test_card_that_is_short_of_descriptors_takes_the_values_over_tcp(rig: Rig) -
 def test_memory_that_changes_during_the_write_costs_only_its_store(
     rig: Rig, shared_file: IO[bytes], damage: str
 ) -> None:
+    """Threat model: a tenant cannot harm a card or its drives with memory that changes, shrinks or stalls
+    during a local write.
+    """
     drives = rig.files(1)
     card = rig.card(drives, capacity=CAPACITY)
     gateway = rig.gateway(card, io_timeout_ms=NO_TIMEOUT_MS)
@@ -182,6 +186,9 @@ def test_memory_that_changes_during_the_write_costs_only_its_store(
 
 @pytest.mark.root
 def test_memory_that_stalls_costs_only_its_store(rig: Rig, shared_file: IO[bytes]) -> None:
+    """Threat model: a tenant cannot harm a card or its drives with memory that changes, shrinks or stalls
+    during a local write.
+    """
     card = rig.card(rig.files(1), capacity=CAPACITY)
     gateway = rig.gateway(card, thread_pool_size=1)
     client, other = rig.client(gateway, ALICE), rig.client(gateway, BOB)
@@ -250,6 +257,9 @@ def test_buffer_is_busy_until_the_card_cannot_read_it(rig: Rig, event: str, card
 
 
 def test_card_can_only_read_the_memory_and_keeps_none(rig: Rig, shared_file: IO[bytes]) -> None:
+    """Threat model: a card cannot write to the memory that it receives for a local write, unless the file's
+    permissions allow the card's user to. akv's own buffers allow only their owner.
+    """
     card = rig.card(rig.files(1), capacity=CAPACITY)
     gateway = rig.gateway(card, io_timeout_ms=NO_TIMEOUT_MS)
     client = rig.client(gateway, ALICE)
@@ -268,7 +278,10 @@ def test_card_can_only_read_the_memory_and_keeps_none(rig: Rig, shared_file: IO[
 
 
 def test_store_without_a_source_is_refused(rig: Rig) -> None:
-    """A host on the network can set the option of a local Store, but cannot pass any memory."""
+    """A host on the network can set the option of a local Store, but cannot pass any memory.
+
+    Threat model: a gateway cannot make a card on another host read any memory.
+    """
     card = rig.card(rig.files(1), capacity=CAPACITY)
     local_store = nvme.sqe(nvme.STORE, nsid=1, cdw2=1, cdw=(VALUE_BYTES, 1 | STORE_LOCAL << 8))
     with card.host() as host:

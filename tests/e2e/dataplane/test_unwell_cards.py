@@ -97,6 +97,7 @@ def four(
 
 @pytest.mark.gate
 def test_new_chats_avoid_a_card_that_cannot_write(four: FourCards) -> None:
+    """Threat model: a card cannot keep new dialogs out of the cache by failing writes."""
     mark = mark_logs()
     four.faulty.fault("file-write", "error", "error=EIO")
     chats = [store_blocks(four.client, 2, 100) for _ in range(400)]
@@ -115,6 +116,7 @@ def test_new_chats_avoid_a_card_that_cannot_write(four: FourCards) -> None:
     ],
 )
 def test_card_that_cannot_read_leaves_service(four: FourCards, fault: str, name: str) -> None:
+    """Threat model: a card cannot stay in service while its I/O fails or hangs."""
     four.faulty.fault(*fault.split())
     four.use_until_out_of_service()
     assert four.status().fault == name
@@ -126,6 +128,7 @@ def test_card_that_cannot_read_leaves_service(four: FourCards, fault: str, name:
 @pytest.mark.parametrize("operation", ["file-read", "file-write"])
 @pytest.mark.gate
 def test_hung_drive_stays_out_until_its_io_works(four: FourCards, operation: str) -> None:
+    """Threat model: a card cannot stay in service while its I/O fails or hangs."""
     four.faulty.fault(operation, "hang")
     four.use_until_out_of_service()
     assert four.status().fault == "hung"
@@ -147,6 +150,7 @@ def test_change_from_sick_to_healthy_still_needs_a_probe(four: FourCards) -> Non
 
 
 def test_damaged_values_do_not_take_a_working_card_out_of_service(four: FourCards) -> None:
+    """Threat model: a tenant cannot open a card's circuit breaker with damaged data."""
     with four.faulty.host() as host:
         queue = host.queue()
         for key in queue.list_keys():
@@ -202,6 +206,8 @@ def test_torn_values_cost_only_their_own_chats(
 
 @pytest.mark.parametrize("settings", [{"lookup_timeout_ms": 200}])
 def test_slow_card_delays_only_its_own_chats(four: FourCards) -> None:
+    """Threat model: a card cannot delay other cards' dialogs by being steadily slow."""
+
     def is_slow() -> bool:
         four.client.match_prefix(random_keys(1))
         return four.status().fault == "slow"
@@ -248,6 +254,7 @@ def test_slow_drive_is_named_and_keeps_its_hits(four: FourCards) -> None:
 
 @pytest.mark.parametrize("settings", [{"io_timeout_ms": 60_000}])
 def test_card_that_is_busy_with_a_restore_keeps_its_hits(four: FourCards) -> None:
+    """Threat model: a tenant cannot starve other tenants with a flood of frames or a large restore."""
     [key, *others] = four.blocks[FAULTY]
     buffers = region_buffers(four.client, 1000, len(four.blocks[FAULTY][key]))
     four.faulty.fault("file-read", "hang")

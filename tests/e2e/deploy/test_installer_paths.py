@@ -45,6 +45,9 @@ def assert_refused(root: Path, culprit: Path, *arguments: str | Path) -> None:
 
 @pytest.mark.parametrize("name", [".", "etc/akv", CONFIG, "usr/local/bin", "var/lib/akv", "srv/docker"])
 def test_directory_of_another_user_is_refused(root: Path, name: str) -> None:
+    """Threat model: a local user cannot make the installer use a directory, link or program that the user
+    controls.
+    """
     assert_refused(root, strangers(root / name))
 
 
@@ -57,6 +60,9 @@ def test_directory_that_others_can_write_is_refused(root: Path, mode: int, optio
 
 
 def test_link_is_refused_if_it_or_its_target_is_another_users(root: Path) -> None:
+    """Threat model: a local user cannot make the installer use a directory, link or program that the user
+    controls.
+    """
     (strangers(root / "home") / "empty").mkdir()
     (root / "empty").mkdir()
     (root / "ours").symlink_to("home/empty")
@@ -93,6 +99,9 @@ def test_card_secret_may_be_the_sudo_users_only(
 def test_no_program_of_another_user_is_run(
     root: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """Threat model: a local user cannot make the installer use a directory, link or program that the user
+    controls.
+    """
     theirs = strangers(tmp_path / "theirs")
     for name in ("sed", "dirname", "stat", "etcd", "etcdctl", "etcdutl"):
         program(theirs / name, f"touch {tmp_path}/ran")

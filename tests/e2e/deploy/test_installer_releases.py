@@ -49,6 +49,9 @@ def release(tmp_path: Path) -> Path:
     ],
 )
 def test_release_is_refused_by_name(release: Path, name: str, content: str | None, cause: str) -> None:
+    """Threat model: a network attacker cannot modify a Python package that the installer downloads, or modify
+    a file in `dist/` without also modifying `SHA256SUMS`.
+    """
     if content is None:
         (release / name).unlink()
     else:

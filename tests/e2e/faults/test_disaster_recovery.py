@@ -41,7 +41,11 @@ def reinstall(cluster: ClusterFixture, *hosts: StorageHost) -> None:
 
 
 def test_recover_from_one_survivor(cluster: ClusterFixture, tmp_path: Path) -> None:
-    """The lost hosts' cards keep running, so every request must hit throughout."""
+    """The lost hosts' cards keep running, so every request must hit throughout.
+
+    Threat model: without abusing the CA key or etcd, a host cannot remove cards from gateways by failing or
+    losing its data.
+    """
     (survivor, *lost), cli = cluster.members, cluster.console.cli
     assert "still has a quorum" in cli(survivor, "recover", "--yes").err
     issue(cluster, survivor, "before-loss")

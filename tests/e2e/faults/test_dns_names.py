@@ -100,6 +100,7 @@ def check_backup(cluster: ClusterFixture) -> None:
 
 
 def test_new_addresses_change_no_member_and_lose_no_block(cluster: ClusterFixture) -> None:
+    """Threat model: a network attacker cannot use DNS to make one host appear to be another."""
     cluster.wait_no_alarms()
     check_backup(cluster)
     first, second, third = hosts = cluster.members

@@ -64,6 +64,9 @@ def wait_alarm(cluster: ClusterFixture, host: StorageHost, cause: str) -> dict[s
 
 
 def test_a_relay_can_read_and_forge_blocks_only_if_plain_tcp_is_allowed(cluster: ClusterFixture) -> None:
+    """Threat model: a network attacker cannot read or alter a block on a TCP connection to a card, or make a
+    gateway use plain TCP.
+    """
     [host] = cluster.members
     [gateway] = cluster.gateways
     with Relay(gateway.net) as relay:

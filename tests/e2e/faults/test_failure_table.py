@@ -275,6 +275,7 @@ def test_hung_card_is_detected_by_timeouts_and_raises_an_alarm(cluster: ClusterF
 
 
 def test_failed_drive_makes_an_idle_card_sick_and_is_named(cluster: ClusterFixture) -> None:
+    """Threat model: if it is an unmodified software card, a card cannot hide a failed drive."""
     host, other = cluster.hosts["storage-2"], cluster.hosts["storage-1"]
     error = f"{host.card_file(VICTIM)}: writes fail: Input/output error"
     host.inject(VICTIM, "file-write error error=EIO")
@@ -308,6 +309,7 @@ def wait_alarm(cluster: ClusterFixture, name: str, text: str) -> dict[str, str]:
 
 
 def test_gateways_name_a_slow_or_full_card_but_cannot_make_it_sick(cluster: ClusterFixture) -> None:
+    """Threat model: a gateway cannot mark a card as sick, or remove it from other gateways."""
     host, started = cluster.hosts["storage-2"], mark_logs()
     with cluster.traffic():
         host.inject(VICTIM, "io delay ms=2500")

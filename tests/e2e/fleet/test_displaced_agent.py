@@ -56,6 +56,9 @@ async def running_engine(folder: Path, host: FleetHost) -> ProcessId:
 async def test_displaced_agent_stops_its_engine(
     etcd: EtcdCluster, tmp_path: Path, start_agent: StartAgent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """Threat model: an agent cannot keep its engines running after another agent registers with the same
+    name, unless its code is modified.
+    """
     plan_quickly(monkeypatch)
     a, b = tmp_path / "a", tmp_path / "b"
     arguments = [sys.executable, "-c", "import signal; signal.pause()"]

@@ -26,6 +26,9 @@ def network_lines(server: PeerServer) -> list[str]:
 
 @pytest.mark.gate
 def test_a_relay_can_neither_read_nor_forge_blocks(short_path: Path) -> None:
+    """Threat model: a network attacker cannot read or alter a block on a TCP connection to a card, or make a
+    gateway use plain TCP.
+    """
     with peer_group(short_path, 2) as group, Relay(group.servers[0].host) as relay:
         # A server without drives sends every store and every read across the network.
         driveless, storage = group.servers
@@ -54,6 +57,9 @@ def test_allowed_plain_tcp_exposes_blocks_and_is_shown(short_path: Path) -> None
 
 
 def test_a_broken_handshake_costs_misses_and_raises_an_alarm(short_path: Path) -> None:
+    """Threat model: a network attacker cannot read or alter a block on a TCP connection to a card, or make a
+    gateway use plain TCP.
+    """
     with peer_group(short_path, 2) as group, Relay(group.servers[0].host) as relay:
         first, second = group.servers
         first.start(*group.options, CAPACITY)

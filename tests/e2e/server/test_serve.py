@@ -86,6 +86,9 @@ def test_alarms_name_a_client_of_a_later_release(short_path: Path, tmp_path: Pat
 def test_an_impostor_on_a_restarting_cards_port_gets_no_block(
     short_path: Path, loopback_net: LoopbackNet
 ) -> None:
+    """Threat model: a local user cannot impersonate a card on the card's port. This applies to every NVMe
+    queue, and to a gateway that runs from its saved slot plan.
+    """
     # A port that the server chooses itself stays reserved, so give the card a fixed port.
     options = ("--dir", short_path, "--capacity=16M", "--card-address", loopback_net.host(1))
     with (

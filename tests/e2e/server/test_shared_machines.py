@@ -54,6 +54,9 @@ def wait_for_hits(client: akv_client.Client, blocks: dict[bytes, bytes]) -> None
 
 
 def test_root_of_a_user_namespace_is_served_like_its_user(short_path: Path) -> None:
+    """Threat model: a local user cannot make `akv serve` in a user namespace keep its state in a directory of
+    an unmapped user.
+    """
     home = make_home(short_path, USER)
     container = ["unshare", "--uts", "sh", "-ec", 'hostname node; exec "$@"', "host"]
     container += ["env", "SUDO_GID=1000", *in_user_namespace(ENROOT)]
@@ -69,6 +72,9 @@ def test_root_of_a_user_namespace_is_served_like_its_user(short_path: Path) -> N
 
 
 def test_users_start_at_once_and_keep_their_ports(short_path: Path) -> None:
+    """Threat model: a local user cannot take a loopback port that `akv serve` has chosen for a card or its
+    gateway, even while that process restarts.
+    """
     homes = {uid: make_home(short_path, uid) for uid in range(USER, USER + 3)}
     with ExitStack() as stack:
         servers = [stack.enter_context(akv(as_user(uid), home, *SERVE)) for uid, home in homes.items()]

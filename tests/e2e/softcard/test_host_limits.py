@@ -101,6 +101,7 @@ def test_limit_shrinks_to_the_open_file_limit(
 def test_strangers_take_no_slots_and_little_of_the_thread(
     tmp_path: Path, loopback_net: LoopbackNet, stack: ExitStack, greedy: Options
 ) -> None:
+    """Threat model: a network attacker cannot exhaust a card's connections, or crash the card."""
     akv_nvme, secret = find_program("akv-nvme"), tmp_path / "secret"
     secret.touch(0o600)
     secret.write_bytes(subprocess.check_output([akv_nvme, "gen-dhchap-key"]))
@@ -152,6 +153,7 @@ def test_hosts_that_ask_for_many_queues_leave_room_for_later_ones(
 def test_host_with_most_slots_gives_way_at_the_limit(
     tmp_path: Path, loopback_net: LoopbackNet, stack: ExitStack, greedy: Options
 ) -> None:
+    """Threat model: a gateway cannot take all of a card's connections or memory from one address."""
     extra = ("--max-connections", "260", *NO_TIMEOUTS)
     card = stack.enter_context(Card(tmp_path, loopback_net.host(1), extra=extra))
     for _ in range(260):
@@ -187,6 +189,7 @@ def test_reconnecting_host_cannot_fill_the_queue_of_a_hung_drive(
 def test_values_under_way_are_bounded_per_host(
     tmp_path: Path, loopback_net: LoopbackNet, stack: ExitStack, greedy: Options
 ) -> None:
+    """Threat model: a gateway cannot take all of a card's connections or memory from one address."""
     card = stack.enter_context(Card(tmp_path, loopback_net.host(1), extra=NO_TIMEOUTS))
     host = stack.enter_context(card.host(greedy))
     for _ in range(60):

@@ -87,6 +87,7 @@ def wait_for_cleanup(card: Card, connections: int, descriptors: int) -> None:
 
 class TestMalformedPdus:
     def test_other_hosts_are_unaffected_and_nothing_leaks(self, card: Card) -> None:
+        """Threat model: a network attacker cannot exhaust a card's connections, or crash the card."""
         with BackgroundHost(card) as bystander:
             wait_until(lambda: bystander.rounds > 20, "the background host has warmed up")
             descriptors = card.descriptors()

@@ -23,6 +23,7 @@ def transfer_params(**params: object) -> dict[str, Any]:
 def test_shifted_positions_reach_no_other_request(
     testbed: EmulatedTestbed, sibling: Mapping[str, object] | None
 ) -> None:
+    """Threat model: a client of vLLM cannot store wrong KV for other clients through `kv_transfer_params`."""
     engine = testbed.engine(DENSE, sibling=sibling)
     # The second request arrives after a reset, and so must wait for its keys.
     for _ in range(2):
@@ -52,6 +53,7 @@ def test_prefill_engine_caches_disaggregated_requests(testbed: EmulatedTestbed) 
     ],
 )
 def test_random_fields_raise_nothing(testbed: EmulatedTestbed, layout: str, batches: int) -> None:
+    """Threat model: a client of vLLM cannot stop the engine through akv's connector."""
     flags = LORA_FLAGS | {"scheduling_policy": "priority"}
     engine = testbed.engine(LAYOUTS[layout], flags=flags, kv_events=True)
     engine.write_adapter("tuned", 1)

@@ -145,6 +145,7 @@ def test_memory_is_released_only_after_the_stores(testbed: EngineTestbed, engine
 def test_api_client_cannot_clear_the_namespace(
     testbed: EngineTestbed, engine: SglangServer, prompt: StoredPrompt
 ) -> None:
+    """Threat model: a client of an engine cannot clear a namespace."""
     clears = testbed.counter("namespace_clears")
     status, _text = engine.request("POST", "/hicache/storage-backend/clear", None)
     assert prompt.repeat() == TOKENS

@@ -28,6 +28,7 @@ def test_sleep_keeps_the_hits_of_all_replicas(testbed: VllmTestbed, engine: Vllm
 
 
 def test_api_client_cannot_clear_the_namespace(testbed: VllmTestbed, engine: VllmServer) -> None:
+    """Threat model: a client of an engine cannot clear a namespace."""
     prompt, clears = testbed.stored_prompt(engine), testbed.counter("namespace_clears")
     engine.post("/reset_prefix_cache?reset_external=true")
     assert testbed.verify(engine, prompt).cached_tokens == 10 * BLOCK
@@ -101,6 +102,7 @@ def test_images_count_by_content(testbed: VllmTestbed, image_reader: VllmServer)
 
 
 def test_embeddings_are_refused_as_without_akv(image_reader: VllmServer) -> None:
+    """Threat model: akv does not let a client of vLLM send raw tensors."""
     message = {"role": "user", "content": [{"type": "image_embeds", "image_embeds": "AAAA"}]}
     with pytest.raises(LocalClusterError, match="--enable-mm-embeds"):
         image_reader.wait_ready().post("/v1/chat/completions", {"messages": [message]})

@@ -53,6 +53,7 @@ def test_gateway_reads_roots_files_and_owns_only_its_certificate(root: Path) -> 
 @pytest.mark.parametrize("name", ["cert.pem", "other"])
 @pytest.mark.parametrize("is_hard", [False, True], ids=["symbolic", "hard"])
 def test_links_that_a_service_planted_gain_it_nothing(root: Path, name: str, is_hard: bool) -> None:
+    """Threat model: a gateway cannot gain access to a file by placing a link in its certificate directory."""
     target, link = put(root / "etc/shadow"), put(root / CERTIFICATES / "key.pem").with_name(name)
     share_credentials("gateway", ACCOUNT, root)
     if is_hard:

@@ -71,6 +71,9 @@ def wait_refusal(directory: Path, secret: Path, port: int, backend: str) -> None
 async def test_another_card_with_the_secret_cannot_vouch_for_an_impostor(
     tmp_path: Path, backend: str
 ) -> None:
+    """Threat model: a local user cannot relay the authentication handshake to another card, or to the same
+    card after it restarts on its port.
+    """
     secret = new_secret_file(tmp_path)
     with Card(tmp_path, "127.0.0.1", serial="L0P1", extra=["--dhchap-secret-file", str(secret)]) as other:
         mark = mark_logs()
@@ -80,7 +83,11 @@ async def test_another_card_with_the_secret_cannot_vouch_for_an_impostor(
 
 
 async def test_an_io_queue_needs_a_proof_of_its_own(tmp_path: Path, backend: str) -> None:
-    """The real card answers for the admin queue, and the impostor accepts the I/O queue's Connect."""
+    """The real card answers for the admin queue, and the impostor accepts the I/O queue's Connect.
+
+    Threat model: a local user cannot impersonate a card on the card's port. This applies to every NVMe queue,
+    and to a gateway that runs from its saved slot plan.
+    """
     secret = new_secret_file(tmp_path)
     with (
         Card(tmp_path / "real", "127.0.0.1", extra=["--dhchap-secret-file", str(secret)]) as real,
@@ -104,7 +111,11 @@ def start_at(tmp_path: Path, port: int) -> str:
 def test_a_card_does_not_start_while_another_user_has_a_socket_on_its_port(
     tmp_path: Path, family: socket.AddressFamily, bound: str, state: str
 ) -> None:
-    """A socket that is only bound could later catch a gateway's connection, by a simultaneous open."""
+    """A socket that is only bound could later catch a gateway's connection, by a simultaneous open.
+
+    Threat model: a local user cannot relay the authentication handshake to another card, or to the same card
+    after it restarts on its port.
+    """
     with socket.socket(family) as held, socket.create_server(("127.0.0.1", 0)) as peer:
         os.fchown(held.fileno(), NOBODY, NOBODY)
         for option in (socket.SO_REUSEADDR, socket.SO_REUSEPORT):

@@ -123,6 +123,7 @@ def test_values_round_trip_on_every_path(
 def test_the_card_holds_the_documented_value_and_nothing_else(
     client: Client, namespace: str, attacker: Queue
 ) -> None:
+    """Threat model: a card cannot see the engine's keys, or encrypted values."""
     key, value = os.urandom(32), os.urandom(1000)
     _, stored = put_and_intercept(client, attacker, key, value)
     secret, nonce, tag = SECRET, stored[NONCE:TAG], stored[TAG:CHECK]
@@ -166,6 +167,7 @@ FORGERIES: dict[str, Callable[[bytes, bytes, bytes], bytes]] = {
 def test_a_forged_value_is_a_counted_miss_and_can_be_stored_again(
     dataplane: Dataplane, client: Client, attacker: Queue, forgery: str
 ) -> None:
+    """Threat model: a card cannot forge, edit, swap or replay a value of a namespace with a secret."""
     (key, other_key), value = random_keys(2), os.urandom(1000)
     card_key, stored = put_and_intercept(client, attacker, key, value)
     _, other = put_and_intercept(client, attacker, other_key, os.urandom(1000))
@@ -187,6 +189,8 @@ def test_a_forged_value_is_a_counted_miss_and_can_be_stored_again(
 
 @pytest.mark.parametrize("forgery", ["edited", "reordered", "of another block"])
 def test_forged_fragments_are_a_miss(client: Client, attacker: Queue, forgery: str) -> None:
+    """Threat model: a card cannot forge, edit, swap or replay a value of a namespace with a secret."""
+
     def store(key: bytes) -> list[tuple[bytes, bytes]]:
         return put_and_list(client, attacker, key, os.urandom(size))
 
@@ -207,6 +211,7 @@ def test_forged_fragments_are_a_miss(client: Client, attacker: Queue, forgery: s
 def test_values_cannot_be_replayed_across_a_clear_or_a_namespace(
     dataplane: Dataplane, client: Client, namespace: str, attacker: Queue
 ) -> None:
+    """Threat model: a card cannot forge, edit, swap or replay a value of a namespace with a secret."""
     key = os.urandom(32)
     with dataplane.client("rl" if NAMESPACES[namespace] else "signed-rl", secret=SECRET) as victim:
         recorded = [put_and_intercept(writer, attacker, key, b"old")[1] for writer in (client, victim)]

@@ -95,6 +95,7 @@ def assert_victim_is_served(dataplane: Dataplane) -> None:
 def test_a_lingering_socket_blocks_nobody(
     dataplane: Dataplane, attacker: Attacker, way: str, logged_in: bool
 ) -> None:
+    """Threat model: a tenant cannot block a gateway worker by passing it a file descriptor."""
     descriptors = dataplane.descriptors()
     connection = attacker.log_in() if logged_in else attacker.connect()
     files = [lingering_socket(attacker) for _ in range(20 if way == "too many" else 1)]
@@ -127,7 +128,10 @@ def closing(process: Path) -> bool:
 
 
 def test_a_close_that_never_ends_delays_no_other(dataplane: Dataplane, attacker: Attacker) -> None:
-    """The last close() of a pipe waits, uninterruptibly, for a splice() from it to a full socket."""
+    """The last close() of a pipe waits, uninterruptibly, for a splice() from it to a full socket.
+
+    Threat model: a tenant cannot block a gateway worker by passing it a file descriptor.
+    """
     reader, writer = os.pipe()
     sink, drain = socket.socketpair()
     os.write(writer, b"x")
@@ -155,12 +159,14 @@ def test_a_close_that_never_ends_delays_no_other(dataplane: Dataplane, attacker:
 
 
 def test_connections_without_hello_keep_nobody_out(dataplane: Dataplane, attacker: Attacker) -> None:
+    """Threat model: a tenant cannot exhaust the gateway's sessions, arena memory or heap."""
     for _ in range(MAX_SESSIONS + 50):
         attacker.connect()
     assert_victim_is_served(dataplane)
 
 
 def test_a_tenant_cannot_take_every_session(dataplane: Dataplane, attacker: Attacker) -> None:
+    """Threat model: a tenant cannot exhaust the gateway's sessions, arena memory or heap."""
     for _ in range(MAX_SESSIONS * 3 // 4):
         attacker.log_in()
     with pytest.raises(RequestRefusedError):
@@ -169,6 +175,7 @@ def test_a_tenant_cannot_take_every_session(dataplane: Dataplane, attacker: Atta
 
 
 def test_a_tenant_sees_only_its_own_counters(dataplane: Dataplane) -> None:
+    """Threat model: a tenant cannot open another namespace, or read its counters."""
     assert_victim_is_served(dataplane)
     with dataplane.client("hostile", secret=SECRETS["hostile"]) as hostile:
         assert hostile.exists(["key"]) == [False]
@@ -185,6 +192,8 @@ def test_a_report_cannot_wrap_a_counter(dataplane: Dataplane, attacker: Attacker
 
 
 def test_the_port_opens_only_if_it_is_configured(dataplane: Dataplane, tmp_path: Path) -> None:
+    """Threat model: a tenant cannot use a TCP port that was not configured."""
+
     def listens(gateway: Dataplane) -> bool:
         connections = psutil.Process(gateway.running.pid).net_connections("tcp")
         return any(connection.status == psutil.CONN_LISTEN for connection in connections)

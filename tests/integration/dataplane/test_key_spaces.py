@@ -77,6 +77,7 @@ def test_calls_miss_without_a_plan(tmp_path: Path) -> None:
 
 
 def test_secret_opens_only_its_namespace(tmp_path: Path) -> None:
+    """Threat model: a tenant cannot open another namespace, or read its counters."""
     secret, file = os.urandom(32), tmp_path / "secrets.yaml"
     file.write_text(f'team: "{secret.hex()}"\nother: "{os.urandom(32).hex()}"\n')
     file.chmod(0o600)

@@ -84,6 +84,9 @@ def test_root_serves_from_a_directory_of_other_users(
 def test_root_uses_no_drive_of_another_user(
     shared: Path, short_path: Path, plant: Callable[[Path, Path], None], mode: int
 ) -> None:
+    """Threat model: a local user cannot make root's `akv serve` use a card file that the user can read, or
+    redirect its writes with a link.
+    """
     shared.chmod(mode)
     victim = drive_file(short_path / "victim")
     plant(shared / "akv.card", victim)
@@ -94,6 +97,9 @@ def test_root_uses_no_drive_of_another_user(
 
 
 def test_link_in_place_of_a_directory_gains_nothing(shared: Path, short_path: Path) -> None:
+    """Threat model: a local user cannot make root's `akv serve` use a card file that the user can read, or
+    redirect its writes with a link.
+    """
     folder = shared / "cache"
     victim = short_path / "victim"
     folder.mkdir()
@@ -109,6 +115,9 @@ def test_link_in_place_of_a_directory_gains_nothing(shared: Path, short_path: Pa
 
 
 async def test_link_that_replaces_an_opened_drive_gains_nothing(shared: Path, short_path: Path) -> None:
+    """Threat model: a local user cannot make root's `akv serve` use a card file that the user can read, or
+    redirect its writes with a link.
+    """
     victim = drive_file(short_path / "victim")
     path = shared / "akv.card"
     with open_drive(path, create=True) as descriptor:
@@ -123,6 +132,9 @@ async def test_link_that_replaces_an_opened_drive_gains_nothing(shared: Path, sh
 def test_stand_alone_card_of_root_uses_no_path_of_another_user(
     shared: Path, short_path: Path, plant: Callable[[Path, Path], None]
 ) -> None:
+    """Threat model: a local user cannot make root keep the server's state, or a stand-alone card's file, at a
+    path that the user controls.
+    """
     victim = short_path / "victim"
     victim.touch(0o644)
     card = shared / "akv.card"
@@ -137,6 +149,9 @@ def test_stand_alone_card_of_root_uses_no_path_of_another_user(
 
 
 def test_file_that_somebody_opened_while_it_was_readable_is_refused(short_path: Path) -> None:
+    """Threat model: a local user cannot make root's `akv serve` use a card file that the user can read, or
+    redirect its writes with a link.
+    """
     drive = sparse_file(short_path / "drive", MIN_CAPACITY)
     drive.chmod(0o644)
     with drive.open("rb"):
@@ -166,6 +181,9 @@ def test_remembered_drive_is_checked_at_every_start(
 def test_root_uses_no_state_of_another_user(
     short_path: Path, name: str, plant: Callable[[Path, Path], None], capsys: pytest.CaptureFixture[str]
 ) -> None:
+    """Threat model: a local user cannot make root keep the server's state, or a stand-alone card's file, at a
+    path that the user controls.
+    """
     victim = short_path / "victim"
     victim.mkdir()
     planted = short_path / "state" / name

@@ -50,6 +50,9 @@ async def test_answer_to_a_cancelled_call_is_skipped(channel: socket.socket, sho
 
 
 async def test_link_in_place_of_a_lent_file_is_not_followed(channel: socket.socket, short_path: Path) -> None:
+    """Threat model: as the installed unit, a card cannot read the CA key, or make the root process that opens
+    its drives open any other file.
+    """
     drives = RemoteDrives(channel)
     path = short_path / "akv.card"
     victim = path.rename(short_path / "victim")
@@ -83,6 +86,9 @@ async def test_file_returns_to_root_without_the_mode_that_its_user_chose(channel
 async def test_anything_but_a_known_request_ends_the_channel(
     channel: socket.socket, request_bytes: bytes
 ) -> None:
+    """Threat model: as the installed unit, a card cannot read the CA key, or make the root process that opens
+    its drives open any other file.
+    """
     channel.send(request_bytes)
     with pytest.raises(OpenerLostError):
         await RemoteDrives(channel)(Request.OPEN)

@@ -105,6 +105,9 @@ async def _apply(directory: Path, outcomes: dict[str, Answer | Failure]) -> None
 @settings(deadline=None)
 @given(st.lists(_answers(), min_size=1, max_size=2))
 def test_no_answer_stops_the_server_displaces_its_card_or_changes_its_settings(bodies: list[bytes]) -> None:
+    """Threat model: a peer cannot stop another server, displace that server's own cards or change its
+    settings with an answer.
+    """
     outcomes = {f"192.0.2.{number}": read_answer(body) for number, body in enumerate(bodies, start=1)}
     with tempfile.TemporaryDirectory() as directory:
         asyncio.run(_apply(Path(directory), outcomes))

@@ -70,6 +70,9 @@ def scratch(short_path: Path) -> Path:
 def test_only_the_way_to_a_directory_may_belong_to_unmapped_users(
     scratch: Path, id_map: str, accepted: set[str]
 ) -> None:
+    """Threat model: a local user cannot make `akv serve` in a user namespace keep its state in a directory of
+    an unmapped user.
+    """
     directories = {"project/mine", "shared/mine", "neighbour/mine"}
     names = {*directories, "project", "project/mine/planted"}
     result = run(*in_user_namespace(id_map), sys.executable, "-c", REFUSED_PATHS, scratch, *names)

@@ -213,6 +213,8 @@ TEST_F(CardReadmission, HealthyPlanStartsProbesThatRepeatUntilTheStallEnds) {
   EXPECT_TRUE(wait_for_card(*cards.set, "CARD0", CardState::live));
 }
 
+// Threat model: a card cannot write outside a buffer, or block a buffer indefinitely through a network
+// transfer.
 TEST_F(CardTimeout, QuarantineExpiryDisconnects) {
   Request lost(IoOp::retrieve, key(1), std::vector<std::byte>(5000));
   ASSERT_TRUE(cards.submit(lost));

@@ -70,6 +70,7 @@ TEST(GatewayFlowControl, UnreadErrorsPauseTheSession) {
     ASSERT_TRUE(client.reply()) << i << " of " << count;
 }
 
+// Threat model: a tenant cannot starve other tenants with a flood of frames or a large restore.
 TEST(GatewayFlowControl, FloodDoesNotStarveOtherSessions) {
   Harness harness;
   TestClient flooder(harness);

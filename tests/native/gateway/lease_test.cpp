@@ -55,6 +55,7 @@ TEST_F(GatewayLease, IsReleasedAfterAChangeOfSecrets) {
   });
 }
 
+// Threat model: a tenant cannot block a gateway worker by passing it a file descriptor.
 TEST_F(GatewayLease, ReleaseSocketAcceptsNothing) {
   EXPECT_FALSE(send_descriptors(client.release_socket.get(), {client.arena_fd.get()}, Bytes(1)));
 }

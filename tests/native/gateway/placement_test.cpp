@@ -756,6 +756,8 @@ class GatewayPutChain : public GatewayPlacement {
 };
 
 // A stack frame per PUT would overflow this stack.
+// Threat model: a tenant cannot crash the gateway by truncating a shared memory region or sending a long
+// chain of PUTs.
 TEST_F(GatewayPutChain, ResumesInConstantStackSpace) {
   for (ScriptedQueue& card : harness.cards.queues)
     card.hold = true;

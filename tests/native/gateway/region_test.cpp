@@ -257,6 +257,8 @@ TEST_F(GatewayRegion, UnsealedValueIsAMiss) {
   EXPECT_EQ(harness.counter(Counter::miss_envelope_magic), 1U);
 }
 
+// Threat model: a tenant cannot crash the gateway by truncating a shared memory region or sending a long
+// chain of PUTs.
 TEST_F(GatewayRegion, TruncationBeforePutClosesOnlyThatSession) {
   TestClient other(harness);
   ASSERT_TRUE(other.hello(0));

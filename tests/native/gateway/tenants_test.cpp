@@ -68,6 +68,7 @@ class GatewayTenants : public testing::Test {
   TestClient modest{harness};
 };
 
+// Threat model: a tenant cannot exhaust the gateway's sessions, arena memory or heap.
 TEST_F(GatewayTenants, OneCannotTakeAllArenaMemory) {
   EXPECT_EQ(log_in(greedy, "greedy", ~std::uint64_t{0}).number<std::uint64_t>(8), 12U * 4096);
   TestClient again(harness);
@@ -75,6 +76,7 @@ TEST_F(GatewayTenants, OneCannotTakeAllArenaMemory) {
   EXPECT_EQ(log_in(modest, "modest", 2 * 4096).number<std::uint64_t>(8), 2U * 4096);
 }
 
+// Threat model: a tenant cannot exhaust the gateway's sessions, arena memory or heap.
 TEST_F(GatewayTenants, OneCannotTakeAllOfTheHeap) {
   log_in(greedy, "greedy");
   log_in(modest, "modest");
@@ -95,6 +97,7 @@ TEST_F(GatewayTenants, PrefixKeysCountAgainstABudget) {
   EXPECT_EQ(modest.call(inline_put({1000}, 1, 1, key_range(0, 50)))->entry(0), EntryStatus::ok);
 }
 
+// Threat model: a tenant cannot keep a session after its secret is removed.
 TEST_F(GatewayTenants, RevocationCancelsOutstandingRequests) {
   log_in(greedy, "greedy");
   log_in(modest, "modest");

@@ -109,6 +109,8 @@ class Lending : public ::testing::TestWithParam<std::size_t> {
 
 INSTANTIATE_TEST_SUITE_P(Drives, Lending, ::testing::Values(1, 3));
 
+// Threat model: a gateway cannot write to a card's drives through local reads, or block the card's stores by
+// never returning lent records.
 TEST_P(Lending, TheDrivesAreReadOnly) {
   connect();
   ASSERT_EQ(drives_.size(), GetParam());
@@ -144,6 +146,7 @@ TEST_P(Lending, ARecordOutlivesItsConnectionUntilTheDrivesAreClosed) {
   EXPECT_EQ(pinned(), 0U);
 }
 
+// Threat model: a tenant cannot receive another tenant's data from a local read, even if the card restarts.
 TEST_P(Lending, ARecordOutlivesRestartsOfTheCard) {
   connect();
   const auto place = store_and_lend("a");
@@ -181,6 +184,8 @@ TEST_P(Lending, ARecordOutlivesANewLayout) {
   }
 }
 
+// Threat model: a gateway cannot write to a card's drives through local reads, or block the card's stores by
+// never returning lent records.
 TEST_P(Lending, AStuckReaderPinsLessThanHalfOfTheCardAndStoresGoOn) {
   connect();
   std::vector<nvme::RecordPlace> places;

@@ -1,4 +1,6 @@
 // Protocol violations by the target must close the connection without writing outside command buffers.
+// Threat model: a card cannot write outside a buffer, or block a buffer indefinitely through a network
+// transfer.
 #include <gtest/gtest.h>
 
 #include <algorithm>

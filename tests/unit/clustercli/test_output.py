@@ -28,6 +28,7 @@ from clustercli.target import Target
     ],
 )
 def test_control_characters_are_escaped(text: str, escaped: str) -> None:
+    """Threat model: an agent cannot put text into other nodes' command lines or an operator's terminal."""
     assert escape_controls(text) == escaped
     assert escape_document({"a": [text, 1, None, {"b": text}]}) == {"a": [escaped, 1, None, {"b": escaped}]}
     assert escape_document({text: 1}) == {escaped: 1}

@@ -63,6 +63,9 @@ def test_a_flood_leaves_room_for_the_users_clears(count: int) -> None:
 
 
 def test_the_reserve_has_an_end() -> None:
+    """Threat model: a peer cannot make another server save unbounded state, or block its clears with a flood
+    of invented ones.
+    """
     assert not adopted(invented(MAX_ADOPTED_CLEARS), "new", peer=answer({"new": CLEAR}))
 
 
@@ -75,6 +78,7 @@ def test_a_new_server_gets_the_real_clears_of_a_full_table_during_a_flood() -> N
 
 
 def test_a_clear_that_no_later_clear_could_replace_is_refused() -> None:
+    """Threat model: a peer cannot date a clear so that no later clear replaces it."""
     assert not adopted({"a": CLEAR}, peer=answer({"a": Clear(1e300, CLEAR.nonce)}))
 
 

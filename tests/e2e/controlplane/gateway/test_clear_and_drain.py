@@ -106,6 +106,7 @@ def test_a_clients_clear_reaches_the_other_gateway(cluster: LocalCluster, cluste
 def test_a_clear_on_a_cut_off_gateway_with_a_slow_clock_hides_later_blocks(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:
+    """Threat model: a gateway cannot undo a namespace clear through a wrong clock or a network partition."""
     first, second = cluster.gateways
     clock = SkewedClock(tmp_path / "clock")
     second.dataplane.kill()
@@ -149,6 +150,9 @@ def test_the_clears_of_1100_namespaces_spread_and_a_prune_frees_them(cluster: Lo
 
 
 def test_a_restore_revives_no_block_and_keeps_those_of_running_engines(tmp_path: Path) -> None:
+    """Threat model: without abusing the CA key or etcd, a host cannot make cleared blocks visible again by
+    restoring a backup.
+    """
     backup = str(tmp_path / "backup.zip")
     with LocalCluster(cards=1, hosts=1, gateways=1, settings=SETTINGS) as cluster, ExitStack() as stack:
         running = cluster.gateway

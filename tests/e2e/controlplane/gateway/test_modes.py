@@ -210,6 +210,9 @@ def test_card_cluster_with_a_shared_secret_that_is_replaced(
 def test_cluster_cards_prove_their_identity_unless_their_host_exempts_them(
     short_path: Path, loopback_net: LoopbackNet
 ) -> None:
+    """Threat model: a local user cannot impersonate a card on the card's port. This applies to every NVMe
+    queue, and to a gateway that runs from its saved slot plan.
+    """
     key, cards, address = new_secret_file(short_path), short_path / "cards", loopback_net.host(1)
     host_settings = {
         "AWC_CARD_CLI": f"{softcard_program()} list --json --state-dir {cards}",

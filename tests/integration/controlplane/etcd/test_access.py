@@ -174,6 +174,7 @@ async def test_unknown_and_removed_users_are_refused(etcd: TlsEtcd, root: EtcdCl
 
 
 async def test_foreign_certificates_cannot_connect(etcd: TlsEtcd, tmp_path: Path) -> None:
+    """Threat model: a network attacker cannot call the cluster API or etcd."""
     other = TestAuthority(tmp_path / "other").issue(Role.HOST, HOST)
     ours = etcd.host_files
     mixed = CredentialFiles(ours.ca, other.certificate, other.key)
@@ -199,7 +200,10 @@ async def test_etcd_picks_up_rotated_certificate(etcd: TlsEtcd) -> None:
 
 
 async def test_ports_accept_only_their_roles(etcd: TlsEtcd, root: EtcdClient) -> None:
-    """The client port must reject other roles too, since granting a lease needs no etcd user."""
+    """The client port must reject other roles too, since granting a lease needs no etcd user.
+
+    Threat model: an agent cannot connect to etcd, or read the model catalogue.
+    """
     accepted = {
         (port, role)
         for port, url in (("peer", etcd.peer_url), ("client", etcd.client_url))
@@ -210,6 +214,7 @@ async def test_ports_accept_only_their_roles(etcd: TlsEtcd, root: EtcdClient) ->
 
 
 async def test_exporter_is_neither_a_client_nor_a_peer(etcd: TlsEtcd, tmp_path: Path) -> None:
+    """Threat model: an exporter cannot call the cluster API or etcd, or pose as a host."""
     host = etcd.authority.issue(Role.HOST, "someone")
     write_exporter_credentials(etcd.authority.authority, host, tmp_path)
     for url in (etcd.client_url, etcd.peer_url):

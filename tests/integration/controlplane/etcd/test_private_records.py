@@ -106,12 +106,14 @@ async def intruder(etcd: TlsEtcd, request: pytest.FixtureRequest) -> AsyncIterat
 
 
 async def test_no_watch_delivers_a_private_record(intruder: Intruder) -> None:
+    """Threat model: a gateway cannot read models, their secrets or certificates from etcd."""
     shapes = [(key, end) for key in STARTS for end in ENDS]
     received = await asyncio.gather(*(intruder.watch(key, end) for key, end in shapes))
     assert [shape for shape, data in zip(shapes, received, strict=True) if SECRET in data] == []
 
 
 async def test_no_range_or_transaction_returns_a_private_record(intruder: Intruder) -> None:
+    """Threat model: a gateway cannot read models, their secrets or certificates from etcd."""
     requests = []
     for key, end in ((key, end) for key in STARTS[1:] for end in ENDS):
         for revision in (0, intruder.revision):
@@ -127,6 +129,7 @@ async def test_no_range_or_transaction_returns_a_private_record(intruder: Intrud
 
 
 async def test_everything_else_is_denied(intruder: Intruder) -> None:
+    """Threat model: a gateway cannot write to etcd, or call an administrative RPC."""
     key, lease = schema.LEADER_KEY, field(1, intruder.lease.id)
     member = (await intruder.root.range(b"/")).header.member_id
     guess = pb.Compare(key=key, target=pb.Compare.VALUE, value=SECRET).SerializeToString()

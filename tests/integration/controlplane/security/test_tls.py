@@ -96,6 +96,7 @@ async def test_certificate_identifies_each_role(tls_server: TlsServer, role: Rol
 async def test_exporter_can_neither_call_the_api_nor_pose_as_it(
     tls_server: TlsServer, tmp_path: Path
 ) -> None:
+    """Threat model: an exporter cannot call the cluster API or etcd, or pose as a host."""
     host = tls_server.authority.issue(Role.HOST, "someone")
     write_exporter_credentials(tls_server.authority.authority, host, tmp_path)
     exporter = CredentialFiles.in_directory(tmp_path)

@@ -26,7 +26,10 @@ HUGE = "x" * (3 << 20)
 
 
 async def test_huge_gpu_uuid_does_not_block_scheduling(host: FleetHost) -> None:
-    """An assignment with this UUID would exceed etcd's request limit, and fail every scheduling step."""
+    """An assignment with this UUID would exceed etcd's request limit, and fail every scheduling step.
+
+    Threat model: an agent cannot block scheduling or listings with huge values.
+    """
     async with agent_of(host, "liar") as liar, agent_of(host, "honest") as honest:
         await liar.connect(gpus=[pb.Gpu(uuid=HUGE)])
         await honest.connect()
@@ -85,6 +88,7 @@ async def test_absurd_shard_age_leaves_the_listing_valid_json(host: FleetHost, a
 async def test_address_cannot_carry_text_into_the_command_lines_of_other_nodes(
     host: FleetHost, fields: dict[str, Any]
 ) -> None:
+    """Threat model: an agent cannot put text into other nodes' command lines or an operator's terminal."""
     async with host.agent() as liar:
         await liar.connect(**fields)
         await eventually(lambda: liar.closed.is_set() or bool(liar.received), "the leader responds", SECONDS)
@@ -110,6 +114,7 @@ async def test_replica_leaves_a_node_that_keeps_stopping_it(host: FleetHost) -> 
 async def test_drain_moves_a_replica_whose_agent_never_confirms_the_stop(
     etcd: EtcdCluster, connected: bool
 ) -> None:
+    """Threat model: an agent cannot prevent a replica from being drained or deleted."""
     clock = ManualClock()
     async with (
         leading(etcd, clock=clock, timeouts=FleetTimeouts(suspect=1e9, lost=1e9)) as host,
@@ -140,6 +145,7 @@ async def test_drain_moves_a_replica_whose_agent_never_confirms_the_stop(
 async def test_agent_over_its_budget_waits_while_others_are_served(
     host: FleetHost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """Threat model: an agent cannot flood the leader or the event log."""
     term = host.term
     monkeypatch.setattr(term, "budgets", replace(term.budgets, rate=1e-6, burst=50))
     async with host.agent("liar") as liar, host.agent("liar") as again, host.agent("honest") as honest:

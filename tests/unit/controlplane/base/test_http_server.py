@@ -144,6 +144,9 @@ async def test_stranger_gets_one_response_per_connection(site: Site) -> None:
 async def test_flood_is_bounded_and_locks_nobody_out(
     site: Site, sent: bytes, secure: bool, stage: Stage, addresses: int
 ) -> None:
+    """Threat model: a network attacker cannot exhaust an HTTP port, or lock others out by holding
+    connections.
+    """
     site.secure = secure
     flood = [
         site.send(sent, f"127.0.0.{1 + number % addresses}") for number in range(MAX_WAITING[stage] + 20)
@@ -162,6 +165,9 @@ async def test_silent_connections_are_bounded(site: Site) -> None:
 async def test_stalled_connection_times_out(
     site: Site, monkeypatch: pytest.MonkeyPatch, sent: bytes, secure: bool, stage: Stage
 ) -> None:
+    """Threat model: a network attacker cannot exhaust an HTTP port, or lock others out by holding
+    connections.
+    """
     monkeypatch.setattr(server, "PEER_SECONDS", 0.05)
     site.secure = secure
     stalled = site.send(sent)
@@ -175,6 +181,7 @@ async def test_oversized_client_hello_is_refused(site: Site) -> None:
 
 
 async def test_authenticated_connection_outlasts_a_flood_from_its_address(site: Site) -> None:
+    """Threat model: a network attacker cannot displace the leader's connection to an exporter."""
     site.secure = True
     reader, writer = await site.connect()
     writer.write(GET + b"\r\n")
@@ -198,6 +205,9 @@ async def test_complete_requests_queue_for_a_slow_handler(site: Site) -> None:
 async def test_overload_sheds_all_but_urgent_requests(
     site: Site, monkeypatch: pytest.MonkeyPatch, secure: bool
 ) -> None:
+    """Threat model: a network attacker cannot exhaust an HTTP port, or lock others out by holding
+    connections.
+    """
     monkeypatch.setattr(overload, "OVERLOAD_BACKLOG", 0)
     site.secure = secure
     flood = [site.send(sent) for sent in (GET, client_hello()[:20], b"GET /held HTTP/1.1\r\n\r\n")]

@@ -76,6 +76,7 @@ def test_gateway_must_work_with_every_accepted_host() -> None:
 
 
 def test_refusal_is_an_alarm_until_its_gateway_is_gone() -> None:
+    """Threat model: a gateway cannot put control characters in a report or an alarm."""
     table = ReportTable(0.0)
     table.add("pod", report("compatible"), 0.0)
     table.add("pod", report("newer", "akv 9.0\x1b[2J"), 0.0)
@@ -104,6 +105,9 @@ def test_gateway_that_can_read_no_plan_reports_its_version() -> None:
 
 
 def test_invented_versions_hide_no_other_certificate() -> None:
+    """Threat model: a gateway cannot exhaust the leader's memory with reports, or hide the gateways,
+    namespaces and version alarms of other certificates.
+    """
     table = ReportTable(0.0)
     for _ in range(2 * MAX_VERSION_ALARMS):
         table.add("hostile", report("invented", "akv 9.0"), 0.0)

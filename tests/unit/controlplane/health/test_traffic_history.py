@@ -256,6 +256,9 @@ def test_ratios_and_percentiles_come_from_the_summed_counts() -> None:
     ],
 )
 def test_malformed_traffic_is_refused(fields: dict[str, Any]) -> None:
+    """Threat model: a gateway cannot exhaust the leader's memory with reports, or hide the gateways,
+    namespaces and version alarms of other certificates.
+    """
     table = ReportTable(0.0)
     with pytest.raises(InvalidRequest):
         table.add("pod", report(1, **fields), 10)
@@ -264,6 +267,9 @@ def test_malformed_traffic_is_refused(fields: dict[str, Any]) -> None:
 
 @pytest.mark.parametrize("seconds", [5e-324, 1e-9, 10, 1e9])
 def test_extreme_traffic_gives_finite_rates(seconds: float) -> None:
+    """Threat model: a gateway cannot exhaust the leader's memory with reports, or hide the gateways,
+    namespaces and version alarms of other certificates.
+    """
     table, most = ReportTable(0.0), traffic_history.MAX_COUNT - 1
     counts = row(prompt_blocks=1, prompt_hits=most, read_bytes=most, lookup_latency=histogram(most, math.inf))
     table.add("pod", report(1, counts, seconds=seconds), 5)
@@ -273,6 +279,9 @@ def test_extreme_traffic_gives_finite_rates(seconds: float) -> None:
 
 
 def test_invented_traffic_is_bounded_and_displaces_no_other_certificate() -> None:
+    """Threat model: a gateway cannot exhaust the leader's memory with reports, or hide the gateways,
+    namespaces and version alarms of other certificates.
+    """
     table = ReportTable(0.0)
     for number in range(report_table.MAX_LISTED_GATEWAYS + 1):
         invented = report(number, row(f"n{number}", read_bytes=10), cards=[row(f"c{number}")])

@@ -139,7 +139,10 @@ def test_status_and_loss_are_read(stack: MonitoringStack) -> None:
 
 
 def test_exporter_that_floods_prometheus_does_not_affect_other_hosts(stack: MonitoringStack) -> None:
-    """JSON needs six bytes for each of these characters, so the series overflow the leader's limit."""
+    """JSON needs six bytes for each of these characters, so the series overflow the leader's limit.
+
+    Threat model: without abusing the CA key or etcd, a host cannot break monitoring with huge metrics.
+    """
     stack.exporters["cards1"].text = "".join(
         f'xdp_service_status{{serial="{number}",filler="{"<" * 15_000}"}} 1\n' for number in range(100)
     )

@@ -249,6 +249,7 @@ def test_gateway_reads_the_cluster(hosts: list[ClusterHost], gateway: Issued, tm
 
 
 def test_gateway_is_denied_admin_commands(hosts: list[ClusterHost], gateway: Issued) -> None:
+    """Threat model: a gateway cannot write to etcd, or call an administrative RPC."""
     commands = (
         ("remove_node", "-n", "host-3"),
         ("pki", "token"),
@@ -323,6 +324,9 @@ def report(host: ClusterHost, issued: Issued, *namespaces: list[str]) -> list[gr
 def test_a_flood_of_reports_harms_only_its_certificate(
     hosts: list[ClusterHost], gateway: Issued, tmp_path: Path
 ) -> None:
+    """Threat model: a gateway cannot displace other gateways' reports or calls, or make the cluster appear to
+    have lost its quorum.
+    """
     leader = wait_until(lambda: wait_quorum(hosts[0], 3)["leader"], "a leader", every=0.2)
     follower = next(host for host in hosts if host.name != leader)
     flooder = issue(follower, "gateway", "flooder", tmp_path)
@@ -384,6 +388,9 @@ def test_revoked_administrator_is_refused_by_every_host(hosts: list[ClusterHost]
 
 
 def test_host_joins_only_as_itself(hosts: list[ClusterHost]) -> None:
+    """Threat model: without abusing the CA key or etcd, a host cannot join under another host's name, or
+    evade revocation by rejoining.
+    """
     files = CredentialFiles.in_directory(hosts[1].pki_dir)
 
     async def attempt() -> tuple[grpc.StatusCode, str]:
@@ -403,6 +410,7 @@ def test_host_joins_only_as_itself(hosts: list[ClusterHost]) -> None:
 def test_missing_foreign_and_wrong_role_certificates_are_rejected(
     hosts: list[ClusterHost], tmp_path: Path
 ) -> None:
+    """Threat model: a network attacker cannot call the cluster API or etcd."""
     host, ours = hosts[0], authority_of(hosts[0], tmp_path)
     ca = ours.authority.certificate_pem
     other = TestAuthority(tmp_path / "other").issue(Role.ADMIN, "eve").load()

@@ -49,6 +49,9 @@ async def generation(client: EtcdClient, name: str = "a") -> str:
 async def test_no_nonce_prune_or_damaged_record_repeats_a_generation(
     admin: NamespaceAdmin, client: EtcdClient
 ) -> None:
+    """Threat model: a gateway cannot choose a namespace's generation, or prevent gateways with other
+    certificates from clearing namespaces.
+    """
     seen = [await generation(client)]
     for _ in range(2):
         for step in (
@@ -85,6 +88,9 @@ async def test_a_clear_that_loses_a_race_gets_a_random_generation_and_stops_a_pr
 async def test_a_full_quota_blocks_only_the_new_namespaces_of_its_certificate(
     admin: NamespaceAdmin, client: EtcdClient
 ) -> None:
+    """Threat model: a gateway cannot choose a namespace's generation, or prevent gateways with other
+    certificates from clearing namespaces.
+    """
     for start in range(0, MAX_RECORDS_PER_CERTIFICATE, 64):
         await admin.record_clears("greedy", dict.fromkeys(map(str, range(start, start + 64)), NONCE))
     pending = {"one more": NONCE}

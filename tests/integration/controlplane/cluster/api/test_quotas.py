@@ -110,6 +110,9 @@ async def status(channel: Any, method: str, request: bytes = b"") -> StatusCode:
 
 @pytest.mark.usefixtures("unpaced")
 async def test_excess_calls_wait_behind_their_own_certificate(api: Api) -> None:
+    """Threat model: a gateway cannot displace other gateways' reports or calls, or make the cluster appear to
+    have lost its quorum.
+    """
     greedy, other = await api.connect(Role.GATEWAY, "greedy"), await api.connect(Role.GATEWAY, "other")
     calls = asyncio.gather(*(status(greedy, CLUSTER) for _ in range(40)))
     await eventually(lambda: api.running >= quotas.MAX_RUNNING_CALLS, "the first calls run")
@@ -193,6 +196,9 @@ async def test_the_rate_is_not_spent_on_calls_without_time_to_finish(
 
 
 async def test_revocation_ends_open_calls_and_streams(api: Api) -> None:
+    """Threat model: a gateway cannot evade revocation by obtaining a new certificate or keeping a call
+    open.
+    """
     revoked, other = await api.connect(Role.ADMIN, "mallory"), await api.connect(Role.ADMIN, "alice")
     stream = revoked.unary_stream(WATCH)(b"", timeout=SECONDS)
     await stream.read()

@@ -79,6 +79,9 @@ async def test_concurrent_removals_keep_the_last_host(etcd: EtcdCluster, order: 
 async def test_a_host_cannot_outrun_its_revocation_by_joining_again(
     etcd: EtcdCluster, monkeypatch: pytest.MonkeyPatch, slow_step: str
 ) -> None:
+    """Threat model: without abusing the CA key or etcd, a host cannot join under another host's name, or
+    evade revocation by rejoining.
+    """
     connection = EtcdConnection(etcd.endpoints[0])
     await connection.sync_membership(MEMBER)
     client = connection.client

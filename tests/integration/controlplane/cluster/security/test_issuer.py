@@ -230,6 +230,9 @@ async def test_a_lost_revocation_list_is_written_again(
 async def test_a_new_certificate_cannot_outrun_the_revocation_of_its_name(
     signer: SigningHost, etcd: TlsEtcd, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
+    """Threat model: a gateway cannot evade revocation by obtaining a new certificate or keeping a call
+    open.
+    """
     identity = Identity(Role.GATEWAY, name)
     _, request = request_of(identity)
     await signer.issuer.issue("gateway", name, request, 0)
@@ -376,6 +379,9 @@ async def test_token_limit_excludes_expired_tokens(signer: SigningHost) -> None:
 
 
 async def test_each_allowed_namespace_gets_only_a_gateway_certificate(signer: SigningHost) -> None:
+    """Threat model: a Kubernetes namespace cannot get a host's or an administrator's certificate, or the CA
+    key. A Kubernetes namespace cannot keep its certificate once it is no longer allowed.
+    """
     api, long_name = FakeKubernetes(), "n" * 63
     secrets = GatewaySecrets("s", api, signer.issuer)
 

@@ -165,6 +165,7 @@ async def test_cancellation_cleans_up_the_request(host: FleetHost) -> None:
 
 
 async def test_response_from_wrong_node_is_dropped(host: FleetHost) -> None:
+    """Threat model: an agent cannot act on behalf of another node."""
     async with await connected(host) as target, await connected(host, "gpu-2") as impostor:
         task = asyncio.create_task(host.term.requests.logs("gpu-1", "agent", 1, ""))
         request = await target.receive("logs_request")

@@ -345,6 +345,7 @@ async def test_command_to_disconnected_node_fails(host: FleetHost) -> None:
 
 
 async def test_revocation_closes_the_stream(host: FleetHost) -> None:
+    """Threat model: an agent cannot keep its stream after revocation."""
     async with host.agent() as agent:
         await agent.connect()
         await agent.receive("ack")

@@ -38,6 +38,7 @@ def channel_as(host: FleetHost, credentials: Credentials) -> grpc.aio.Channel:
 
 
 async def test_wrong_node_name_is_rejected(host: FleetHost) -> None:
+    """Threat model: an agent cannot act on behalf of another node."""
     code, details = await refused(host, host.channel(Role.AGENT, "gpu-2"))
     assert code is grpc.StatusCode.PERMISSION_DENIED
     assert details == "the certificate is for agent gpu-2, not for agent gpu-1"

@@ -136,6 +136,7 @@ async def test_one_node_cannot_keep_the_fabric_of_another_from_being_scanned(
 
 
 async def test_flapping_port_cannot_fill_the_event_log(etcd: EtcdCluster) -> None:
+    """Threat model: an agent cannot flood the leader or the event log."""
     clock = ManualClock()
     async with (
         leading(etcd, clock=clock, timeouts=FleetTimeouts(suspect=1e9, lost=1e9)) as host,

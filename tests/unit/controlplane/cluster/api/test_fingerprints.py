@@ -65,6 +65,7 @@ def test_replicas_have_the_same_name_or_weights(other: bytes, differing: list[li
 
 
 def test_names_carry_no_credentials_or_control_characters() -> None:
+    """Threat model: a gateway cannot put control characters in a report or an alarm."""
     texts = [engine("s3://me:secret@host/my model?token=secret", code=1), b"\x1b[2J code=00000001", b"\xff"]
     request = report(1, chat=texts)
     assert [row.model for row in request.announcements] == ["s3://host/my_model"]
@@ -74,6 +75,9 @@ def test_names_carry_no_credentials_or_control_characters() -> None:
 
 
 def test_invented_fingerprints_are_bounded_and_hide_no_other_namespace() -> None:
+    """Threat model: a gateway cannot exhaust the leader's memory with reports, or hide the gateways,
+    namespaces and version alarms of other certificates.
+    """
     flood = {f"n{index}": [engine("a", code=code) for code in range(20)] for index in range(10)}
     rows = report(0, **flood, quiet=[engine("a", code=1)]).announcements
     assert len(rows) == MAX_PER_GATEWAY

@@ -52,6 +52,9 @@ def response(*result: Any, **extra: Any) -> bytes:
 
 
 def test_status_is_grouped_by_host_label() -> None:
+    """Threat model: without abusing the CA key or etcd, a host cannot mark another host's cards sick through
+    its exporters.
+    """
     body = response(
         up("s1"), up("s2"), status("s1", "A", "1"), status("s2", "A", "0"), status("s9", "B", "0")
     )
@@ -73,6 +76,9 @@ def test_down_or_missing_target_is_an_error() -> None:
 
 
 def test_loss_source_must_match_the_scraped_host() -> None:
+    """Threat model: without abusing the CA key or etcd, a host cannot mark another host's cards sick through
+    its exporters.
+    """
     labels = {"destination": "s2", "address": "192.0.2.2"}
     good = series("ping_loss_percent", "75", job="akv-ping", host="s1", source="s1", **labels)
     copied = series("ping_loss_percent", "100", job="akv-ping", host="s2", source="s1", **labels)

@@ -49,6 +49,7 @@ def test_hosts_pass_on_gateway_reports_without_an_audit_entry(method: str) -> No
 
 
 def test_agent_permissions() -> None:
+    """Threat model: an agent cannot connect to etcd, or read the model catalogue."""
     assert may(AGENT) == AGENT_MAY
 
 

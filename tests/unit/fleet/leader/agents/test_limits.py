@@ -35,6 +35,7 @@ KINDS = [field.name for field in pb.AgentMessage.DESCRIPTOR.oneofs[0].fields]
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize(("letter", "number"), [("x", float("nan")), ("\N{ROCKET}", float("-inf"))])
 def test_every_string_and_float_is_bounded(kind: str, letter: str, number: float) -> None:
+    """Threat model: an agent cannot block scheduling or listings with huge values."""
     message = pb.AgentMessage()
     fill(getattr(message, kind), letter * 100_000, number)
     assert truncate(message)
