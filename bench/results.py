@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import os
 import platform
 import re
@@ -99,6 +100,13 @@ class Result(BaseModel):
             return ""
         median, lowest, highest = map(_format_sample, (statistics.median(values), min(values), max(values)))
         return f"{median} ({lowest} to {highest})" if self.shows_ranges and lowest != highest else median
+
+
+@functools.cache
+def published_median(suite: str, unit: str, case: str, system: str) -> float:
+    """Return a figure of a result in docs/benchmarks."""
+    result = Result.model_validate_json((REPO_ROOT / f"docs/benchmarks/{suite}.json").read_bytes())
+    return statistics.median(result.samples[unit][case][system])
 
 
 def markdown_table(header: list[str], rows: Iterable[list[str]]) -> str:

@@ -1,4 +1,7 @@
-"""The eviction policy of the simulated cards and memory tiers. See docs/design/eviction.md."""
+"""The eviction policy of the simulated cards and memory tiers.
+
+See docs/internals/architecture.md#eviction.
+"""
 
 from __future__ import annotations
 

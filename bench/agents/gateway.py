@@ -23,13 +23,17 @@ from bench.restore.report import (
     TCP_WRITE,
     published_cpu,
 )
+from bench.results import published_median
 
 # The CPU seconds per GB of a hit in the memory tier, and those that filling the tier adds to a read or a
-# store. Both were measured with values of 10 MiB, as the sum of the client, the gateway and the card.
-MEMORY_HIT_CPU = 0.10
-MEMORY_FILL_CPU = 0.12
+# store. Both are sums over the client, the gateway and the card.
+MEMORY_HIT_CPU = published_median("peers-memory", "hits, CPU s/GB", "10 MiB x32", "akv")
+MEMORY_FILL_CPU = max(
+    published_median("peers-memory", "akv on its drive, CPU s/GB", f"{operation} 10 MiB x32", "difference")
+    for operation in ("store", "read")
+)
 
-# The gateway's limits for the values that wait to be copied to its cards. See docs/design/placement.md.
+# The gateway's limits for the values that wait to be copied to its cards.
 MAX_PENDING_COPIES = 16_384
 _COPY_WEIGHT = 1 / 16
 

@@ -143,6 +143,9 @@ class Setup:
 # A tier of 1 TiB is half of the memory of a server with 256 GiB per GPU.
 _RENTED = Setup("agents", tier_gib=1024, cards=1, users=48, seconds=1000, skip_seconds=0.1)
 _ONE_GPU = replace(_RENTED, tier_gib=128, gbps=2, cores=8)
+# Each server multiplies the CPU time of a simulation, so these runs are shorter.
+_SERVERS = replace(_RENTED, seconds=200, engines=4, cards=4)
+_SMALL_POOLS = replace(_SERVERS, tier_gib=160)
 
 AGENT_CASES = {
     "one-server": replace(_RENTED, drives_per_card=8),
@@ -154,19 +157,18 @@ AGENT_CASES = {
     "8b": replace(_ONE_GPU, model="dense-8b", users=20),
     "32b": replace(_ONE_GPU, model="dense-32b", users=10, seconds=1200),
     "hybrid": replace(_RENTED, model="hybrid", tier_gib=512, gbps=3, users=128),
+    "llm-d": replace(_SERVERS, engines=3, cards=3, drives_per_card=2, users=144, routing=LLM_D),
+    "round-robin": replace(_SERVERS, drives_per_card=6, users=128, routing=ROUND_ROBIN),
+    "small-pool": replace(_SMALL_POOLS, drives_per_card=2, users=192),
+    "slow-cards": replace(_SMALL_POOLS, gbps=0.5, users=24, routing=ROUND_ROBIN, block_tokens=256),
 }
 
 _SHORT = replace(_RENTED, seconds=200)
-_SMALL_POOLS = replace(_SHORT, tier_gib=160, engines=4, cards=4)
 
 # The benchmark omits these cases to save CPU time. Only `python -m bench.agents` runs them.
 FURTHER_CASES = {
     "mla": replace(_SHORT, model="mla", drives_per_card=4),
     "small-blocks": replace(_SHORT, model="dense-small-blocks", drives_per_card=8, charge_cpu=True),
-    "llm-d": replace(_SHORT, engines=3, cards=3, drives_per_card=2, users=144, routing=LLM_D),
-    "round-robin": replace(_SHORT, engines=4, cards=4, drives_per_card=6, users=128, routing=ROUND_ROBIN),
-    "small-pool": replace(_SMALL_POOLS, drives_per_card=2, users=192),
-    "slow-cards": replace(_SMALL_POOLS, gbps=0.5, users=24, routing=ROUND_ROBIN, block_tokens=256),
 }
 
 _ONE_ENGINE = Setup("", block_tokens=256)

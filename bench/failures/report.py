@@ -37,11 +37,10 @@ _NOTICEABLE_SECONDS = 0.25
 _WHOLE_FAULT = 0.9
 
 
-def details(result: Result) -> str:
+def tables(result: Result) -> str:
     versions = ", ".join(f"{name} {version}" for name, version in result.conditions["versions"].items())
-    tables = [result.table(unit) for unit in (STALL, MISSED, DRAIN)]
     footer = f"Runs per fault: {result.conditions['repeats']}. Versions: {versions}."
-    return "\n\n".join([summary(result), *tables, footer])
+    return "\n\n".join([summary(result), result.table(MISSED), footer])
 
 
 def summary(result: Result) -> str:

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import functools
-import statistics
-
-from bench.results import REPO_ROOT, Result
+from bench.results import Result, published_median
 
 LOCAL_READ, TCP_READ = "local read", "read over TCP"
 LOCAL_WRITE, TCP_WRITE = "local write", "write over TCP"
@@ -25,8 +22,6 @@ def add_ratios(result: Result) -> None:
             result.add(path, f"target, {bound}", unit, target)
 
 
-@functools.cache
 def published_cpu(path: str, *processes: str) -> float:
-    """Return the CPU seconds per GB that the manual shows for a path, summed over some of akv's processes."""
-    result = Result.model_validate_json((REPO_ROOT / "docs/benchmarks/restore.json").read_bytes())
-    return sum(statistics.median(result.samples[CPU_BY_PROCESS][path][name]) for name in processes)
+    """Return the CPU seconds per GB that were published for a path, summed over some of akv's processes."""
+    return sum(published_median("restore", CPU_BY_PROCESS, path, name) for name in processes)

@@ -19,6 +19,7 @@ from bench.agents.setups import (
     FILESYSTEM_TIER,
     IDEAL,
     NO_CACHE,
+    SHARED_FILESYSTEM,
     SYSTEMS,
     Setup,
 )
@@ -35,6 +36,10 @@ _BASELINES = {
     "70b-256": (NO_CACHE, CPU_TIER, FILESYSTEM_TIER, DISK_BACKEND),
     "70b-net": (NO_CACHE, CPU_TIER),
     "70b-boot": (NO_CACHE, CPU_TIER),
+    "llm-d": (FILESYSTEM_TIER, SHARED_FILESYSTEM),
+    "round-robin": (FILESYSTEM_TIER, SHARED_FILESYSTEM),
+    "small-pool": (FILESYSTEM_TIER, SHARED_FILESYSTEM),
+    "slow-cards": (NO_CACHE, CPU_TIER, FILESYSTEM_TIER),
 }
 _DEFAULT_BASELINES = (CPU_TIER, FILESYSTEM_TIER)
 
@@ -66,13 +71,15 @@ def measure(emulator: Emulator, result: Result, seeds: int, trace: Path | None, 
 
 
 def _describe(setup: Setup) -> Mapping[str, object]:
+    """Return a case's assumptions. The hardware is that of each server."""
     model = model_of(setup)
     return {
         "model": model.emulated.name,
+        "servers": f"{setup.engines}, {setup.routing}" if setup.engines > 1 else 1,
         "GPUs": model.gpus,
         "prefill, tokens/s": f"{model.emulated.tokens_per_second:,.0f}",
         "memory, GiB": round(setup.tier_gib),
-        "drives x GB/s": f"{setup.drives} x {setup.gbps:g}",
+        "drives x GB/s": f"{setup.drives // setup.engines} x {setup.gbps:g}",
         "card, GiB": round(setup.card_gib) if setup.card_gib < math.inf else "",
         "cores": round(setup.cores),
         "sessions": setup.users,

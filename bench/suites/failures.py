@@ -1,4 +1,7 @@
-"""The same faults applied to akv, vLLM's filesystem tier and Mooncake Store. See docs/failures.md."""
+"""The same faults applied to akv, vLLM's filesystem tier and Mooncake Store.
+
+See docs/reference/benchmarks.md#under-failure.
+"""
 
 from __future__ import annotations
 

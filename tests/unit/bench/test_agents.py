@@ -264,6 +264,6 @@ def test_page_labels_the_simulation_and_shows_a_missed_target(
     result.save(tmp_path / "build")
     page = tmp_path / "performance.md"
     page.write_text("<!-- benchmark agents -->\n<!-- end -->\n")
-    publish(tmp_path / "build", tmp_path, [page])
+    publish(tmp_path / "build", tmp_path, page)
     assert "simulated requests/s" in page.read_text()
     assert page.read_text().count("missed") == missed

@@ -10,7 +10,7 @@ import pytest
 
 from bench.__main__ import SUITES
 from bench.agents import setups
-from bench.publish import PAGES, publish, render_page
+from bench.publish import PAGE, UNPUBLISHED, publish, render_page
 from bench.results import Result
 from bench.suites.size import SAVED
 from tests.support.paths import REPO_ROOT
@@ -30,10 +30,8 @@ def example(*, quick: bool = False, partial: bool = False) -> Result:
     return result
 
 
-@pytest.mark.parametrize("name", PAGES)
-def test_page_matches_the_committed_results(name: str) -> None:
-    page = REPO_ROOT / name
-    assert page.read_text() == render_page(page, REPO_ROOT / "docs"), "run `make performance`"
+def test_page_matches_the_committed_results() -> None:
+    assert PAGE.read_text() == render_page(PAGE, REPO_ROOT / "docs"), "run `make performance`"
 
 
 @pytest.mark.parametrize("kind", ["full", "quick", "partial"])
@@ -41,7 +39,7 @@ def test_only_full_runs_are_published(tmp_path: Path, kind: str) -> None:
     page = tmp_path / "performance.md"
     page.write_text("before\n<!-- benchmark example -->\noutdated\n<!-- end -->\nafter\n")
     example(quick=kind == "quick", partial=kind == "partial").save(tmp_path / "build")
-    publish(tmp_path / "build", tmp_path, [page])
+    publish(tmp_path / "build", tmp_path, page)
     text = page.read_text()
     assert text.startswith("before\n")
     assert text.endswith("after\n")
@@ -51,9 +49,14 @@ def test_only_full_runs_are_published(tmp_path: Path, kind: str) -> None:
 
 
 def test_every_benchmark_and_every_committed_result_has_a_table() -> None:
-    pages = "".join((REPO_ROOT / name).read_text() for name in PAGES)
     names = {path.stem for path in (REPO_ROOT / "docs/benchmarks").iterdir()}
-    assert set(re.findall(r"<!-- benchmark (\S+) -->", pages)) == names == set(SUITES)
+    assert set(re.findall(r"<!-- benchmark (\S+) -->", PAGE.read_text())) == names
+    assert names == SUITES.keys() - UNPUBLISHED
+
+
+def test_all_results_come_from_one_kind_of_machine() -> None:
+    machines = [committed(name).machine for name in SUITES.keys() - UNPUBLISHED]
+    assert len({(machine["cpu"], machine["cores"], machine["kernel"]) for machine in machines}) == 1
 
 
 def test_plot_and_its_description_show_the_committed_prediction() -> None:
@@ -73,9 +76,17 @@ def test_plot_is_reproducible(tmp_path: Path) -> None:
     assert (tmp_path / "first.svg").read_text() == (tmp_path / "second.svg").read_text()
 
 
-@pytest.mark.parametrize(("drives", "case"), [("8 drives", "one-server"), ("1 drive", "70b-1d")])
-def test_readme_shows_the_committed_request_rates(drives: str, case: str) -> None:
+@pytest.mark.parametrize(
+    ("title", "case"),
+    [
+        ("1 TiB of memory, 8 drives", "one-server"),
+        ("1 TiB of memory, 1 drive", "70b-1d"),
+        ("256 GiB of memory, 1 drive", "70b-256"),
+        ("1 TiB of memory, a network volume", "70b-net"),
+    ],
+)
+def test_readme_shows_the_committed_request_rates(title: str, case: str) -> None:
     rates = committed("agents").samples[setups.REQUESTS][case]
-    systems = [setups.AKV, *setups.DISK_CACHES, setups.FILESYSTEM_TIER]
-    row = README.partition(f"| Requests/s, {drives} |")[2].splitlines()[0]
-    assert re.findall(r"\d\.\d+", row) == [f"{fmean(rates[setups.SYSTEMS[name]]):.2f}" for name in systems]
+    means = {system: fmean(rates[name]) for system, name in setups.SYSTEMS.items() if name in rates}
+    best_rival = max(mean for system, mean in means.items() if system in setups.RIVALS)
+    assert f"| {title} | {best_rival:.2f} | {means[setups.AKV]:.2f} | {means[setups.IDEAL]:.2f} |" in README
