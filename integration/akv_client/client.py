@@ -252,6 +252,9 @@ class Client:
     def anchor(self, hashes: Sequence[Key], *, extend: bool = False, timeout: float | None = None) -> bool:
         """Assign a prompt to a card, so that later calls can pass its last block hash as `anchor`.
 
+        If several ranks or KV groups each store a part of every block, each writer first anchors the same
+        hashes, so that all parts go to one card. Readers pass no anchor.
+
         Args:
             hashes: Block hashes in prompt order. They are used as keys, so store no values under them.
             extend: `hashes[0]` is already anchored, and the remaining hashes are assigned to the same card.
@@ -400,7 +403,7 @@ class Client:
     def engine_history(self, *, timeout: float | None = None) -> list[dict[str, Any]]:
         """Return the engines that have used the namespace through this gateway, or an empty list on failure.
 
-        docs/reference/protocol.md describes the entries under STATS.
+        docs/internals/protocol.md describes the entries under STATS.
         """
         call = calls.make_call(wire.STATS, (), self._timeout(timeout), flags=wire.HISTORY)
         return self._execute(call, calls.history_result)
@@ -417,7 +420,7 @@ class Client:
             fingerprints: Maps up to 16 model names to the parts of each model's fingerprint. A model has up
                 to 24 parts. Each part has a name of up to 24 lowercase letters, digits or underscores, and a
                 digest of 8 hexadecimal digits.
-            state: The engine's state, which docs/reference/protocol.md describes under ANNOUNCE.
+            state: The engine's state, which docs/internals/protocol.md describes under ANNOUNCE.
         """
         self._transport.announce(wire.encode_announcement(fingerprints, state))
 

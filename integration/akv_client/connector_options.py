@@ -1,4 +1,7 @@
-"""The options common to all connectors, and the additional options of the vLLM connector."""
+"""The options common to all connectors, and the additional options of the vLLM connector.
+
+`make docs` copies the descriptions of the options to docs/reference/options.md.
+"""
 
 from __future__ import annotations
 
@@ -64,17 +67,20 @@ class ConnectorOptions:
 
     Attributes:
         socket: The gateway's Unix socket. Defaults to `$AKV_GATEWAY_SOCKET`, the socket in `$AKV_DIR`, the
-            user's own `akv serve`, and then `/run/akv/gateway.sock`.
+            user's own `akv serve`, and then `/run/akv/gateway.sock`. `akv run` takes `--socket` instead.
         port: The gateway's TCP port on loopback, instead of its socket. Blocks are then copied, not shared.
         namespace: Engines share blocks only within a namespace.
         secret_file: File with the namespace's secret in hex. The secret itself is not an option, because
             engines log their options.
-        model_id: A name that is added to the keys, so that only engines with the same name share blocks.
+        model_id: A name that is added to the keys, so that only engines with the same name share blocks. Use
+            it for differences that akv cannot detect, such as a plugin's own environment variables.
         lookup_timeout: Seconds that a request may wait for its lookup.
-        io_timeout: Seconds for which a load or store may make no progress.
-        always_load: Load every hit, even if recomputing it would be faster.
-        staging_bytes: The host memory through which a worker's blocks pass. SGLang needs it only for blocks
-            that the gateway cannot access in SGLang's own pool.
+        io_timeout: Seconds for which a load or store may make no progress. At its exit, vLLM waits as long
+            for the last stores.
+        always_load: Load every hit, even if it is short or recomputing it would be faster.
+        staging_bytes: The bytes of host memory through which a worker's blocks pass. vLLM takes more if the
+            buffer cannot hold 16 values. SGLang needs the buffer only for blocks that the gateway cannot
+            access in SGLang's own pool.
     """
 
     socket: str | None = None
@@ -135,10 +141,13 @@ class OffloadOptions:
     """Options that only the vLLM connector has.
 
     Attributes:
-        chunk_tokens: The target length of a chunk, or None to derive the length from the size of the model's
-            KV. See `choose_chunk_tokens`. Hits are whole chunks.
-        checkpoint_interval: Tokens between the periodic checkpoints of a hybrid model, or 0 for none.
-        offload_prompt_only: Do not store generated tokens. vLLM's own connector has an option of this name.
+        chunk_tokens: The target length of a chunk, in tokens. By default, vLLM's block size is doubled until
+            a chunk has 256 tokens, or 64 tokens and a value of 1.5 MiB. Shorter chunks leave less to
+            recompute after a hit, but need more CPU time.
+        checkpoint_interval: Tokens between the periodic checkpoints of a hybrid model, or 0 for none. A
+            longer interval reduces writes, but also hits.
+        offload_prompt_only: Do not store generated tokens. Set this option if later turns omit the generated
+            text, as with a reasoning model's thinking.
         hash_timeout: Seconds for which the engine's start waits for the hash of a new model checkpoint. A
             script may otherwise finish its requests before they can be cached.
     """

@@ -2,14 +2,17 @@
 
 import json
 import os
+import re
 import shutil
 import subprocess
 from pathlib import Path
 
+from controlplane.gateway.metrics import GatewayStatus
 from controlplane.health.identify import DriveWrites, parse_identity, resolve_command
 from tests.support.addresses import LoopbackNet, free_port
 from tests.support.blocks import MIB, count_hits, random_keys, store_blocks
 from tests.support.dataplane import Dataplane, TestCard
+from tests.support.paths import REPO_ROOT
 from tests.support.procs import wait_until
 from tests.support.softcard import Card
 
@@ -44,6 +47,21 @@ def test_requests_are_counted_by_namespace_operation_and_card(
         status = dataplane.status()
         dataplane.apply([])
         assert dataplane.status().delivered_bytes == {card.serial: 3000}
+
+    exported = GatewayStatus(
+        plan=None,
+        cluster=None,
+        plan_in_sync=True,
+        dataplane=status,
+        reload_failed=False,
+        started=0,
+        written=0,
+    )
+    page = (REPO_ROOT / "docs/reference/metrics.md").read_text()
+    documented = set(re.findall(r"`(xkv_gateway_\w+?)(?:_total)?[`{]", page))
+    of_clusters = re.compile("xkv_gateway_(cluster_|certificate_|plan_in_sync)")
+    expected = {name for name in documented if not of_clusters.match(name)}
+    assert {family.name for family in exported.collect()} == expected
 
     nonzero = {
         name: {k: v for k, v in entry.counters.items() if v} for name, entry in status.namespaces.items()

@@ -42,20 +42,31 @@ class State(enum.Enum):
 class Deferral(enum.Enum):
     """The reason for which akv defers a request. The values label the metric `deferred_seconds`.
 
-    Each comment names the cause of the wait.
+    Each docstring names the cause of the wait, and `make docs` copies it to docs/reference/metrics.md.
     """
 
-    KEYS = "keys"  # A hash of the request's media, or the workers' report of their weights.
-    LOOKUP = "lookup"  # The request's first lookup.
-    REFRESH = "refresh"  # A lookup of the chunks that were stored while the request was queued.
-    CARD = "card"  # The loads ahead of the request's hit on the card.
-    LOAD = "load"  # The request's own load.
-    SHARED_LOAD = "shared_load"  # Another request's load of the same prefix.
-    PREFILL_BLOCKS = "prefill_blocks"  # The device blocks that the restored requests need for their prefill.
-    REPLY_BLOCKS = "reply_blocks"  # The device blocks that the admitted requests need for their replies.
-    OLDER_REQUEST = "older_request"  # An older or restored request, which must run first.
-    QUEUE = "queue"  # A deferred request further ahead in the queue, which must not be overtaken.
-    BACKLOG = "backlog"  # A place at the front of the queue, because a step examines only the front.
+    KEYS = "keys"
+    """A hash of the request's media, or a check of the weights after a new adapter, an update or a reset."""
+    LOOKUP = "lookup"
+    """The request's first lookup."""
+    REFRESH = "refresh"
+    """A lookup of the chunks that were stored while the request was queued."""
+    CARD = "card"
+    """The loads ahead of the request's hit on the card."""
+    LOAD = "load"
+    """The request's own load."""
+    SHARED_LOAD = "shared_load"
+    """Another request's load of the same prefix."""
+    PREFILL_BLOCKS = "prefill_blocks"
+    """The device blocks that the restored requests need for their prefill."""
+    REPLY_BLOCKS = "reply_blocks"
+    """The device blocks that the admitted requests need for their replies, up to their `max_tokens`."""
+    OLDER_REQUEST = "older_request"
+    """An older or restored request, which must run first."""
+    QUEUE = "queue"
+    """A deferred request further ahead in the queue, which must not be overtaken."""
+    BACKLOG = "backlog"
+    """A place at the front of the queue, because a step examines only the front."""
 
     @property
     def statistic(self) -> str:
