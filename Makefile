@@ -133,7 +133,7 @@ test-sglang: ## Real SGLang servers on CPU
 	@tools/setup-engines --all $(VLLM)
 	@$(ENGINE_PYTEST) tests/engines/sglang
 
-test-models: setup ## Every generative architecture of vLLM is layout checked or refused, as docs/models.md states; resumes from build/models
+test-models: setup ## Every generative architecture of vLLM is layout checked or refused, as docs/reference/models.md states; resumes from build/models
 	@tools/setup-engines $(VLLM)
 	@$(ALLOW_RELEASE) $(BIN)/python -m pytest -v -s --timeout 3600 tests/engines/models
 

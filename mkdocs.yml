@@ -13,81 +13,42 @@ validation:
   anchors: warn
 nav:
   - Overview: index.md
-  - Get started:
-      - get-started/one-server.md
-      - get-started/verify.md
-      - get-started/containers-and-jobs.md
-      - get-started/peers.md
-      - get-started/local-cluster.md
-      - get-started/three-hosts.md
-  - Evaluate:
-      - models.md
-      - deploy/size.md
-      - performance.md
-      - failures.md
-      - hardware-status.md
-  - Connect an engine:
-      - vllm.md
-      - sglang.md
-      - reference/client.md
-  - Deploy:
-      - deploy/plan.md
-      - deploy/build.md
-      - deploy/kubernetes.md
-      - deploy/kubernetes-stacks.md
-      - deploy/kubernetes-cluster.md
-      - deploy/kubernetes-production.md
-      - deploy/kubernetes-gateways.md
-      - deploy/kubernetes-credentials.md
-      - deploy/compose.md
-      - deploy/volumes.md
-      - deploy/install.md
-      - deploy/security.md
-      - deploy/threat-model.md
-      - deploy/rdma.md
-      - deploy/storage-server.md
-      - reference/softcard.md
-  - Operate:
-      - operate/status.md
-      - operate/clustercli.md
-      - operate/cache-stats.md
-      - operate/memory.md
-      - operate/drives.md
-      - operate/files.md
-      - operate/endurance.md
-      - operate/cluster.md
-      - operate/upgrade.md
-      - operate/health.md
-      - operate/gateway.md
-      - operate/tenants.md
-      - operate/monitoring.md
-      - operate/fleet.md
-      - operate/fabrics.md
-  - Respond to an incident:
-      - troubleshoot/hit-ratio.md
-      - troubleshoot/alerts.md
-      - runbooks/repair.md
-      - runbooks/kubernetes.md
-      - runbooks/recovery.md
-      - troubleshoot/cluster.md
-      - troubleshoot/gateway.md
+  - Guide:
+      - guide/start.md
+      - guide/choose.md
+      - guide/vllm.md
+      - guide/sglang.md
+      - guide/storage.md
+      - guide/service.md
+      - guide/peers.md
+      - guide/kubernetes.md
+      - guide/monitor.md
+      - guide/security.md
+  - Cluster:
+      - cluster/install.md
+      - cluster/kubernetes.md
+      - cluster/gateways.md
+      - cluster/operate.md
+      - cluster/security.md
+      - cluster/recover.md
+      - cluster/differences.md
+  - Fleet:
+      - fleet.md
   - Reference:
-      - reference/settings.md
       - reference/cli.md
+      - reference/settings.md
+      - reference/options.md
+      - reference/alarms.md
+      - reference/metrics.md
       - reference/json.md
       - reference/python-api.md
-      - reference/protocol.md
-      - reference/counters.md
-      - reference/nvme-conformance.md
-  - Design and development:
-      - design/architecture.md
-      - design/placement.md
-      - design/peers.md
-      - design/eviction.md
-      - design/memory-tier.md
-      - design/local-io.md
-      - design/overload.md
-      - design/clears.md
-      - design/decisions.md
-      - design/testing.md
-      - design/dependencies.md
+      - reference/models.md
+      - reference/engine-limits.md
+      - reference/compatibility.md
+      - reference/benchmarks.md
+      - reference/untested.md
+  - Internals:
+      - internals/architecture.md
+      - internals/protocol.md
+      - internals/testing.md
+      - internals/release.md

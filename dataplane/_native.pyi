@@ -135,7 +135,7 @@ class NamespaceStatus:
         """Maps the body of an ANNOUNCE frame to the number of sessions that last announced that body."""
 
 class NamespaceTable:
-    """The policies and generations of all namespaces (docs/design/clears.md).
+    """The policies and generations of all namespaces (docs/internals/architecture.md#clears).
 
     A namespace normally uses the generation that all gateways of the cluster share. A client's clear is
     pending until the shared generation includes it. Meanwhile, the namespace uses a private generation: the
@@ -238,7 +238,7 @@ class Dataplane:
     def status(self) -> list[CardView]:
         """Return the cards of the current plan, if any. Blocks while a plan is being applied."""
     def counters(self) -> dict[str, int]:
-        """Return the gateway's counters and gauges by name (docs/reference/protocol.md, STATS)."""
+        """Return the gateway's counters and gauges by name (docs/internals/protocol.md, STATS)."""
     def latency(self) -> list[LatencySnapshot]: ...
     def namespace_metrics(self) -> dict[bytes, tuple[dict[str, int], list[int]]]:
         """Return the metrics of the first 64 namespaces. Further namespaces are summed under `__other__`.

@@ -32,7 +32,7 @@ PrefillCost = tuple[_Seconds, _Seconds]
 
 @dataclass(frozen=True, slots=True)
 class AnnouncedState(EngineState):
-    """The last line of an announcement (docs/reference/protocol.md). These fields are for the history."""
+    """The last line of an announcement (docs/internals/protocol.md). These fields are for the history."""
 
     has_stored: bool = False
     settings: Settings = field(default_factory=dict)

@@ -1,6 +1,7 @@
 """Persists the namespaces' generations and pending clears.
 
-A clear is pending until the cluster's generations include it. The design is in docs/design/clears.md.
+A clear is pending until the cluster's generations include it.
+See docs/internals/architecture.md#clears.
 """
 
 from __future__ import annotations

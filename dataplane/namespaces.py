@@ -1,4 +1,7 @@
-"""Tells the software cards and the memory tier about the gateway's namespaces (docs/design/eviction.md)."""
+"""Tells the software cards and the memory tier about the gateway's namespaces.
+
+See docs/internals/architecture.md#eviction.
+"""
 
 from __future__ import annotations
 

@@ -96,7 +96,7 @@ def backend_problems(config: GatewayConfig, backends: Collection[str]) -> list[s
     if config.storage_backend not in backends:
         return [
             f"storage_backend: {config.storage_backend!r} is not in this build; set storage_backend: "
-            "kv-nvme, or build with AKV_SPDK=on (docs/deploy/rdma.md)"
+            "kv-nvme, or build with AKV_SPDK=on (docs/cluster/gateways.md#use-spdk)"
         ]
     if config.storage_backend == "kv-spdk" and config.nvme_tcp_digests == "require":
         return ["nvme_tcp_digests: SPDK cannot enforce 'require'; write 'prefer', or use kv-nvme"]

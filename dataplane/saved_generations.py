@@ -1,4 +1,7 @@
-"""The file in which a gateway saves its namespaces' generations and clears (docs/design/clears.md)."""
+"""The file in which a gateway saves its namespaces' generations and clears.
+
+See docs/internals/architecture.md#clears.
+"""
 
 from __future__ import annotations
 

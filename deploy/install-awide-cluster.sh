@@ -3,7 +3,7 @@
 # is a second name for this script.
 #
 # Idempotent: outdated programs and units are replaced, and a setting is kept unless an option changes it. See
-# docs/deploy/install.md.
+# docs/cluster/install.md.
 set -euo pipefail
 umask 022 # the services run as other users, and must be able to read the installed files
 
@@ -347,7 +347,7 @@ source "$here/installer/uninstall.sh"
 settings_file() {
   local name=${host:-$(uname -n)}
   cat <<END
-# Settings of this host's cluster service and exporters (docs/operate/cluster.md describes them).
+# Settings of this host's cluster service and exporters (docs/cluster/operate.md describes them).
 AWC_HOST=$name
 AWC_ADDRESS=${address:-127.0.0.1}
 AWC_WITNESS=$witness
@@ -599,7 +599,7 @@ say_next_steps() {
   [ -z "$new_secret" ] ||
     say "all hosts and gateways need the same card secret: pass $new_secret to the other hosts as --card-secret," \
       "or pass their secret to this host"
-  has_gateway_settings || say "gateway: not started until $gateway_settings specifies the cluster (docs/deploy/install.md)"
+  has_gateway_settings || say "gateway: not started until $gateway_settings specifies the cluster (docs/cluster/gateways.md)"
   say "node agent: fill in $agent_config/agent.yaml, then systemctl enable --now akv-shards akv-agent"
 }
 

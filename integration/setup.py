@@ -39,7 +39,7 @@ class BuildExtension(build_ext):
         if missing:
             sys.exit(
                 f"These system packages are missing: {', '.join(missing)}\n"
-                "docs/deploy/build.md lists all that the build needs, and shows how to build without root."
+                "docs/internals/release.md lists what the build needs, and shows how to build without root."
             )
         super().build_extensions()
 

@@ -178,7 +178,9 @@ def main() -> None:
     ]
     if errors:
         print(*errors, sep="\n", flush=True)
-        sys.exit(f'check_vllm: {len(errors)} errors; see "Port to a new vLLM release" in CONTRIBUTING.md')
+        sys.exit(
+            f"check_vllm: {len(errors)} errors; see the port to a new release in docs/internals/release.md"
+        )
     print("check_vllm: the connector fits the installed vLLM")
 
 

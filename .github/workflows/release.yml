@@ -1,4 +1,4 @@
-# Publishes what ci.yml built for a tag, once all of its jobs have passed. "Make a release" in CONTRIBUTING.md
+# Publishes what ci.yml built for a tag, once all of its jobs have passed. docs/internals/release.md
 # lists the settings that the repository needs.
 name: Release
 

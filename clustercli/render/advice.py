@@ -1,4 +1,4 @@
-"""The notes that explain why a healthy cache restores nothing (docs/troubleshoot/hit-ratio.md)."""
+"""The notes that explain why a healthy cache restores nothing (docs/guide/monitor.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The status document (docs/operate/status.md), from which `akv status` and the dashboard both draw."""
+"""The status document, from which `akv status` and the dashboard both draw.
+
+See docs/reference/json.md#akv-status.
+"""
 
 from __future__ import annotations
 

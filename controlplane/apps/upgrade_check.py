@@ -65,7 +65,7 @@ def main() -> None:
         sys.exit(
             "upgrade refused: it would stop a working storage pod while these pods are not ready: "
             f"{', '.join(blockers)}. Bring them back or replace their nodes first; see "
-            "docs/runbooks/kubernetes.md. Nothing was changed."
+            "docs/cluster/kubernetes.md. Nothing was changed."
         )
 
 

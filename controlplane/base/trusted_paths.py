@@ -4,6 +4,9 @@ Here, "root" means a process for which `acts_as_root` is true.
 
 A stand-alone card applies the same rule in `softcard/store/trusted_path.cpp`, and the installer in
 `deploy/installer/trusted-paths.sh`.
+
+A user namespace shows all unmapped users as `nobody`, including the host's root, so `nobody` is never
+accepted as the owner of akv's own directory or files.
 """
 
 from __future__ import annotations

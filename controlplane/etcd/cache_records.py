@@ -22,7 +22,7 @@ def random_generation(*replaced: str) -> str:
     """Return a generation that no namespace has had, as 32 hex digits.
 
     The low 7 bits of the first byte follow the highest such bits in `replaced`, because software cards tell
-    generations apart by these bits (docs/design/eviction.md).
+    generations apart by these bits (docs/internals/architecture.md#eviction).
     """
     tag = max(int(generation[:2] or "0", 16) % _TAGS for generation in replaced) + 1
     return f"{tag % _TAGS:02x}{secrets.token_hex(15)}"

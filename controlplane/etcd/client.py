@@ -2,6 +2,9 @@
 
 Reads fail over between endpoints until their deadline. A write that may have been applied is never retried:
 the client raises `OutcomeUnknown`, and the caller reads the key to determine the result.
+
+No library fits. python-etcd3 does not import with current protobuf, aetcd has neither TLS nor failover, and
+etcd3aio stalls while a member is suspended.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Names, types and descriptions of the gateway's Prometheus metrics (docs/operate/monitoring.md)."""
+"""Names, types and descriptions of the gateway's Prometheus metrics (docs/reference/metrics.md)."""
 
 from __future__ import annotations
 

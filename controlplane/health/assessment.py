@@ -17,7 +17,7 @@ Alarms = Sequence[Alarm] | Sequence[pb.Alarm]
 
 @dataclass(frozen=True, slots=True)
 class CardHealth:
-    """One card. docs/operate/status.md describes the fields, which are keys of `akv status --json`."""
+    """One card. docs/reference/json.md describes the fields, which are keys of `akv status --json`."""
 
     serial: str
     host: str

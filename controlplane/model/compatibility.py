@@ -1,7 +1,7 @@
 """Release compatibility between hosts, and between a gateway's two processes.
 
-Only equal or adjacent releases work together (docs/operate/upgrade.md). dataplane/core/base/release.hpp
-implements the same rule for cards and clients.
+Only equal or adjacent releases work together (docs/reference/compatibility.md).
+dataplane/core/base/release.hpp implements the same rule for cards and clients.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 A namespace's generation is an input to all of its card keys, so replacing the generation clears the
 namespace. A prune deletes all namespace records and replaces the default generation. See
-docs/design/clears.md.
+docs/internals/architecture.md#clears.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The reasons for which an engine computes a block that it looked up (docs/troubleshoot/hit-ratio.md)."""
+"""The reasons for which an engine computes a block that it looked up (docs/guide/monitor.md)."""
 
 # Reasons why a lookup did not find a block.
 LOOKUP_MISSES = {

@@ -13,7 +13,7 @@ MAX_PLAN_BYTES = 64 << 20
 
 
 class Clear(NamedTuple):
-    """A clear that no cluster has recorded (docs/design/clears.md).
+    """A clear that no cluster has recorded (docs/internals/architecture.md#clears).
 
     Attributes:
         time: Unix time in seconds, which increases with each clear of the namespace.

@@ -1,4 +1,4 @@
-"""The sources of an engine's prompt tokens (docs/operate/cache-stats.md)."""
+"""The sources of an engine's prompt tokens (docs/guide/monitor.md)."""
 
 from collections.abc import Mapping
 

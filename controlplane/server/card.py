@@ -183,7 +183,7 @@ class Card(Child):
         ]
 
     async def stats(self) -> dict[str, Any] | None:
-        """Return the card's counters (docs/reference/softcard.md), or None if the card does not answer."""
+        """Return the card's counters, or None if the card does not answer."""
         with suppress(OSError, ValueError):
             stats = await self._host.ask(self.serial, "stats")
             self._record_answer()

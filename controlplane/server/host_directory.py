@@ -5,6 +5,9 @@ name, because a container usually gets a new name when it restarts.
 
 File locks may be invisible to other hosts, as on NFS with `nolock`. A server therefore also writes its host's
 name to `HOST_FILE`, and updates the file's modification time as a heartbeat. A clean stop erases the name.
+
+A restarted container looks like a new node, so a new node may take over the cache of a node whose server has
+stopped. Two nodes with the same host name need different `--dir`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Lists and clears the namespaces of one server. The dataplane persists clears (docs/design/clears.md)."""
+"""Lists and clears the namespaces of one server. The dataplane persists clears.
+
+See docs/internals/architecture.md#clears.
+"""
 
 from __future__ import annotations
 

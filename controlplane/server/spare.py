@@ -2,6 +2,9 @@
 
 The spare directory (see `ServerPaths.spare`) gets only the files that each start writes anew. The list of
 drives and the saved clears stay on the disk, so a start that must change them still fails.
+
+Reserved space would not be enough, because other programs take it as soon as it is released, and an exceeded
+quota allows no new file at all.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-# vLLM with a KV cache on this machine's drives. See docs/deploy/compose.md.
+# vLLM with a KV cache on this machine's drives. See docs/guide/service.md#use-docker.
 services:
   akv:
     image: ${AKV_IMAGE:-localhost/akv:0.1.0}

@@ -1,5 +1,5 @@
 # A Dynamo graph whose workers use the DaemonSet of the akv release `akv` in the namespace `akv`.
-# See docs/deploy/kubernetes-stacks.md.
+# See docs/guide/kubernetes.md.
 apiVersion: nvidia.com/v1beta1
 kind: DynamoGraphDeployment
 metadata:

@@ -1,5 +1,5 @@
 # A KServe service whose engines use the DaemonSet of the akv release `akv` in the namespace `akv`.
-# See docs/deploy/kubernetes-stacks.md.
+# See docs/guide/kubernetes.md.
 apiVersion: serving.kserve.io/v1alpha2
 kind: LLMInferenceService
 metadata:

@@ -1,5 +1,5 @@
 # One vLLM on two nodes. It uses the gateways of the akv release `akv` in the namespace `akv`.
-# See docs/deploy/kubernetes-stacks.md.
+# See docs/guide/kubernetes.md.
 apiVersion: leaderworkerset.x-k8s.io/v1
 kind: LeaderWorkerSet
 metadata:

@@ -1,5 +1,5 @@
 # Values for vLLM's production-stack chart. They use the DaemonSet of the akv release `akv` in the namespace `akv`.
-# See docs/deploy/kubernetes-stacks.md.
+# See docs/guide/kubernetes.md.
 routerSpec:
   # Requests with the same value in this header reach the same engine, and so the same node's drives.
   routingLogic: session

@@ -1,5 +1,5 @@
 # The socket folder of the akv release `akv` in the namespace `akv`, as a claim in the namespace `engines`.
-# Pod Security allows claims where it forbids host paths. See docs/deploy/kubernetes-stacks.md.
+# Pod Security allows claims where it forbids host paths. See docs/guide/kubernetes.md.
 apiVersion: v1
 kind: PersistentVolume
 metadata:

@@ -1,4 +1,4 @@
-# Settings of akv-agent. See docs/operate/fleet.md.
+# Settings of akv-agent. See docs/fleet.md.
 node_id: gpu-1                                   # the name in cluster_cert
 address: 192.0.2.20                              # address on which shards serve
 cluster_hostname: storage-1,storage-2,witness-1  # tried in this order

@@ -1,4 +1,4 @@
-// The wire format of the client protocol (docs/reference/protocol.md), for both the gateway and the client.
+// The wire format of the client protocol (docs/internals/protocol.md), for both the gateway and the client.
 //
 // This header is in the client's folder, and may use only the standard library, because the client builds
 // without the rest of the repository. tests/unit/client/test_wire_format.py checks the Python constants

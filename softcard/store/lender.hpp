@@ -1,5 +1,5 @@
 // Lends records to gateways, which then read them directly from the card's drives
-// (docs/design/local-io.md).
+// (docs/internals/architecture.md).
 //
 // A lent record must not be overwritten until the gateway's read has completed, even if the gateway or the
 // card crashes. The card therefore takes an open file description (OFD) lock on the record, through the

@@ -1,5 +1,11 @@
-// Allocates the segments of a card file and chooses which segment to reclaim, by the rules in
-// docs/design/eviction.md, "File cards". Performs no I/O and reads no clock.
+// Allocates the segments of a card file and chooses which segment to reclaim. Performs no I/O and reads no
+// clock.
+//
+// An evicted value stays in its segment as garbage. When the log is full, the card evicts until some segment
+// is empty. It stops earlier if a third of the log is garbage, because a few hot values in every segment
+// would otherwise displace all others. It also stops after 16 segments' worth of values, because stores wait
+// during eviction. The card then reclaims the segment with the least live data, by copying that data to the
+// end of the log.
 #pragma once
 
 #include <cstdint>

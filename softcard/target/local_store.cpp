@@ -1,4 +1,5 @@
-// The card's side of a local write, from the reserved buffer to the copied value (docs/design/local-io.md).
+// The card's side of a local write, from the reserved buffer to the copied value
+// (docs/internals/architecture.md).
 #include <memory>
 #include <optional>
 #include <utility>

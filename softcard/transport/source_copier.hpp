@@ -1,4 +1,10 @@
-// Copies the values of local writes out of the clients' shared memory (docs/design/local-io.md).
+// Copies the values of local writes out of the clients' shared memory
+// (docs/internals/architecture.md#local-reads-and-writes).
+//
+// The drives could read that memory directly, which would save about half of the CPU time. But a client that
+// changed its buffer would then leave a record that looks like a fault of the drive. A client that shrank its
+// file would fail a write in the middle of the log, and memory that was swapped out would block all later
+// stores. With the copy, each of these cases costs only that client's store.
 #pragma once
 
 #include <sys/types.h>

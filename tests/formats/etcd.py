@@ -67,5 +67,8 @@ def _record(_: Path) -> Recording:
 
 
 FORMAT = Format(
-    "etcd", ".".join(package_version().split(".")[:2]), "the release, as CONTRIBUTING.md describes,", _record
+    "etcd",
+    ".".join(package_version().split(".")[:2]),
+    "the release, as docs/internals/release.md describes,",
+    _record,
 )

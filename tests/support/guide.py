@@ -1,4 +1,4 @@
-"""Follows a page of docs/get-started as its reader does: types each shell block and compares the output.
+"""Follows sections of the manual as their reader does: types each shell block and compares the output.
 
 A `text` block right after a shell block is its output, in which a line of `...` stands for any lines.
 """
@@ -19,13 +19,14 @@ from pathlib import Path
 
 from tests.support.paths import REPO_ROOT
 from tests.support.procs import python_environment, wait_until
+from tests.support.runbook import read_section
 
-PAGES = REPO_ROOT / "docs/get-started"
 BLOCK_SECONDS = 400
 _STOP_SECONDS = 60
 _BLOCK = re.compile(r"^```sh\n(.*?)^```$(?:\s*^```text\n(.*?)^```$)?", re.MULTILINE | re.DOTALL)
 _PROMPT = "@@ next command\n"
 _ANY_LINES = "..."
+_INSTALL_WHEELS = "pip install dist/akv_server-*.whl dist/akv_client-*.whl"
 
 
 class Terminal:
@@ -101,22 +102,20 @@ class Block:
 
 
 class Guide:
-    """The blocks of one page that are still to be run.
+    """The blocks of some sections that are still to be run.
 
     Args:
-        page: The file's name in docs/get-started.
+        text: The sections.
         replace: Maps text of the page, such as a path or an address, to its replacement in this test.
         varying: Patterns of output that differs between runs, with the placeholder of each.
     """
 
-    def __init__(self, page: str, replace: Mapping[str, str], varying: Mapping[str, str]) -> None:
-        text = (PAGES / page).read_text(encoding="utf-8")
+    def __init__(self, text: str, replace: Mapping[str, str], varying: Mapping[str, str]) -> None:
         for original, replacement in replace.items():
             assert original in text
             text = text.replace(original, replacement)
         self.remaining = deque(Block(*pair) for pair in _BLOCK.findall(text))
         shown = len(self.remaining) + sum(bool(block.output) for block in self.remaining)
-        shown += text.count("```python")  # The page's own test checks a listing.
         assert text.count("```") == 2 * shown, "a block is neither commands nor their output"
         self._varying = varying
 
@@ -146,10 +145,10 @@ class Guide:
 
     def skip_build(self) -> None:
         """Skip the block that builds akv, which is already built, but check that its make target exists."""
-        make, set_path = self.remaining.popleft().commands.splitlines()
+        make, activate = self.remaining.popleft().commands.splitlines()
         assert re.fullmatch(r"make [\w-]+", make)
         subprocess.run([*make.split(), "--dry-run"], cwd=REPO_ROOT, check=True, timeout=_STOP_SECONDS)
-        assert set_path in (". .venv/bin/activate", 'export PATH="$PATH:$PWD/.venv/bin"')
+        assert activate in (". .venv/bin/activate", _INSTALL_WHEELS)
 
     def _check(self, block: Block, printed: str) -> str:
         assert self._matches(block, printed), f"{block.commands}printed:\n{printed}and not:\n{block.output}"
@@ -168,8 +167,11 @@ class Guide:
 
 
 @contextmanager
-def follow_guide(page: str, *, replace: Mapping[str, str], varying: Mapping[str, str]) -> Iterator[Guide]:
-    """Open a page, and assert at the end that no block was left out."""
-    guide = Guide(page, replace, varying)
+def follow_guide(
+    sections: Mapping[str, Sequence[str]], *, replace: Mapping[str, str], varying: Mapping[str, str]
+) -> Iterator[Guide]:
+    """Open the titled sections of each page in docs, and assert at the end that no block was left out."""
+    text = "\n".join(read_section(title, page) for page, titles in sections.items() for title in titles)
+    guide = Guide(text, replace, varying)
     yield guide
     assert not guide.remaining, guide.remaining

@@ -107,7 +107,7 @@ def unit_processes(shell: Shell, *paths: str) -> list[UnitProcess]:
 
 
 def assert_least_privilege(shell: Shell) -> None:
-    """Assert the table of users in docs/deploy/security.md. No unit may be starting or reloading."""
+    """Assert the table of users in docs/cluster/security.md. No unit may be starting or reloading."""
     processes = unit_processes(shell, *CLUSTER_SECRETS)
     assert processes, "no unit of akv is running"
     has_key = shell(f"[ ! -e {CA_KEY} ] || echo yes", "").strip() == "yes"

@@ -1,4 +1,4 @@
-"""Executes the shell blocks of a runbook in docs/runbooks, unchanged and in order."""
+"""Executes the shell blocks of a runbook in docs/cluster/recover.md, unchanged and in order."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Runbook:
     """
 
     def __init__(self, title: str, hosts: Mapping[str, ClusterHost], directory: Path) -> None:
-        text = read_section(title, "runbooks/*.md")
+        text = read_section(title, "cluster/recover.md")
         self.remaining: deque[tuple[str, str]] = deque(_BLOCK.findall(text))
         assert len(self.remaining) == text.count("```sh"), "a block does not name its machine"
         self._hosts = hosts

@@ -1,4 +1,4 @@
-"""docs/get-started/one-server.md under systemd: blocks survive reboots, new device names and a join."""
+"""docs/guide/service.md under systemd: blocks survive reboots, new device names and a join."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""docs/deploy/install.md on three storage hosts and a GPU host, with restarts and upgrades under load."""
+"""docs/cluster/install.md on three storage hosts and a GPU host, with restarts and upgrades under load."""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 
 Usage: python -m tools.vectors [DIRECTORY]
 
-The routing vectors come from the Python model. Envelopes and frames follow docs/reference/protocol.md and
+The routing vectors come from the Python model. Envelopes and frames follow docs/internals/protocol.md and
 share no code with the gateway or its client.
 """
 

@@ -1,4 +1,4 @@
-"""Vectors of card keys and of the envelopes around values (docs/reference/protocol.md)."""
+"""Vectors of card keys and of the envelopes around values (docs/internals/protocol.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Wire protocol frames, written from docs/reference/protocol.md independently of the client and gateway."""
+"""Wire protocol frames, written from docs/internals/protocol.md independently of the client and gateway."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The output of `akv status` while no server runs (docs/operate/files.md)."""
+"""The output of `akv status` while no server runs (docs/guide/storage.md)."""
 
 from __future__ import annotations
 

@@ -13,7 +13,7 @@ class UnsupportedModelError(ValueError):
     def __init__(self, model_type: str, cause: str) -> None:
         super().__init__(
             f"cannot size {model_type}: {cause}. Pass the size of its KV cache as --bytes-per-token N; "
-            "docs/deploy/size.md shows how to measure it"
+            "docs/guide/choose.md shows how to compute it"
         )
 
 

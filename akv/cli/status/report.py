@@ -1,4 +1,4 @@
-"""Collects the document that `akv status --json` prints (docs/operate/status.md)."""
+"""Collects the document that `akv status --json` prints (docs/reference/json.md#akv-status)."""
 
 from __future__ import annotations
 

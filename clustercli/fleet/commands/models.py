@@ -32,7 +32,7 @@ def register(app: typer.Typer) -> None:
 
 def apply(
     context: typer.Context,
-    file: Annotated[Path, typer.Argument(help="YAML file of one model (docs/operate/fleet.md).")],
+    file: Annotated[Path, typer.Argument(help="YAML file of one model (docs/fleet.md).")],
     wait: Wait = False,
     seconds: WaitSeconds = 1800.0,
 ) -> None:

@@ -5,6 +5,9 @@ the flood. The server therefore accepts every connection, and counts a connectio
 has to wait for the peer. A probe's request arrives in one piece, so the server answers without waiting. Each
 `Stage` has its own limit, so that connections in an early stage, which are cheap to open, cannot evict
 connections in a later stage.
+
+`aiohttp.web` cannot replace this server. It has no limit on connections and no deadline for a request, so
+most of this package would remain, and importing it would add about 17 MiB to the dataplane.
 """
 
 from __future__ import annotations

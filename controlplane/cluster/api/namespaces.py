@@ -1,4 +1,4 @@
-"""Lists, clears and prunes namespaces (docs/design/clears.md)."""
+"""Lists, clears and prunes namespaces (docs/internals/architecture.md#clears)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Passes the clients' namespace clears from the dataplane to the cluster (docs/design/clears.md)."""
+"""Passes the clients' namespace clears from the dataplane to the cluster.
+
+See docs/internals/architecture.md#clears.
+"""
 
 from __future__ import annotations
 

@@ -31,7 +31,7 @@ exit codes:
   2  invalid command line or configuration, or the extra akv-server[fleet] is missing
   3  state_dir is unusable or locked by another akv-agent
 
-AKV_AGENT_<KEY> environment variables override the file. See docs/operate/fleet.md.
+AKV_AGENT_<KEY> environment variables override the file. See docs/fleet.md.
 """
 
 

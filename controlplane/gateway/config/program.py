@@ -20,7 +20,7 @@ _EPILOG = """
 AKV_CONFIG_<KEY> overrides a key of the file, as in AKV_CONFIG_LOG_LEVEL=debug.
 SIGHUP reloads the log settings, storage_devices, secrets and certificates.
 Configuration errors go to stderr, one per line, with file, key, value and fix.
-See docs/operate/gateway.md.
+See docs/cluster/gateways.md.
 """
 
 

@@ -6,6 +6,9 @@ release of gVisor.
 
 The watcher prints 0 when it holds the lock, and otherwise the error's number. It imports only the standard
 library, to stay small.
+
+The engine cannot hold the lock itself. gVisor drops a POSIX lock at `exec`, forked workers would keep a
+`flock`, and an engine may close the descriptors that it inherits.
 """
 
 import fcntl

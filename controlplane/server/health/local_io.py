@@ -1,4 +1,7 @@
-"""The checks for local reads and writes, in which large values bypass TCP (docs/design/local-io.md)."""
+"""The checks for local reads and writes, in which large values bypass TCP.
+
+See docs/internals/architecture.md.
+"""
 
 from __future__ import annotations
 
@@ -15,19 +18,20 @@ _READS, _WRITES = "local-reads", "local-writes"
 _ON = "on"
 # The states of local reads in which the gateway has the card's socket, which is all that local writes need.
 _WRITABLE = (_ON, "no-locks", "stuck")
-_EXPECTED = {
+# The cause for each state in which local reads cannot work.
+EXPECTED_STATES = {
     "remote": "the card is on another host, or in another network namespace",
     "unsupported": "it is a hardware card, or keeps its blocks in memory",
 }
 # The cause and the fix for each state in which local reads are unexpectedly off.
-_PROBLEMS = {
+PROBLEM_STATES = {
     "buffered": (
         "the card does not use direct I/O",
         "name a device, or a directory on a file system with O_DIRECT, such as ext4 or XFS",
     ),
     "no-locks": (
         "the card's volume refuses byte-range locks",
-        "mount the volume with local locks, or use a local drive (docs/deploy/volumes.md)",
+        "mount the volume with local locks, or use a local drive (docs/guide/storage.md)",
     ),
     "refused": (
         "the card did not pass its drives, or the gateway could not use them",
@@ -38,7 +42,7 @@ _PROBLEMS = {
         "look for a hung drive in `dmesg`, and reset or replace it",
     ),
 }
-_UNKNOWN_FIX = "see docs/troubleshoot/gateway.md"
+_UNKNOWN_FIX = "see docs/reference/alarms.md#states-of-local-reads"
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,9 +132,9 @@ def _check_writes(state: str, cards: Sequence[CardStatus]) -> Finding:
 def _check_reads(state: str, cards: Sequence[CardStatus]) -> Finding:
     if state == _ON:
         return _check_use(_Gets.of(cards))
-    if state in _EXPECTED:
-        return ok(_READS, f"off, because {_EXPECTED[state]}")
-    cause, fix = _PROBLEMS.get(state, (f"its state is {state}", _UNKNOWN_FIX))
+    if state in EXPECTED_STATES:
+        return ok(_READS, f"off, because {EXPECTED_STATES[state]}")
+    cause, fix = PROBLEM_STATES.get(state, (f"its state is {state}", _UNKNOWN_FIX))
     return warning(_READS, f"off, so restores need more CPU: {cause}", fix)
 
 

@@ -1,4 +1,4 @@
-"""The Prometheus metrics of one server (docs/operate/monitoring.md). No I/O."""
+"""The Prometheus metrics of one server (docs/reference/metrics.md). No I/O."""
 
 from __future__ import annotations
 

@@ -20,7 +20,7 @@ class CardState:
 
     Attributes:
         problem: The reason why the card is not serving, or None.
-        stats: The card's counters (docs/reference/softcard.md), or None if the card does not answer.
+        stats: The card's counters, or None if the card does not answer.
     """
 
     serial: str

@@ -1,1 +1,1 @@
-"""Shares cards between the servers of `akv serve --peers` (docs/design/peers.md)."""
+"""Shares cards between the servers of `akv serve --peers` (docs/internals/architecture.md)."""

@@ -1,4 +1,4 @@
-"""Decides which of the peers' clears a server adopts (docs/design/clears.md). No I/O.
+"""Decides which of the peers' clears a server adopts (docs/internals/architecture.md#clears). No I/O.
 
 A server can never forget a clear, so every new namespace takes up room for good. The limits here keep a peer
 that invents namespaces from taking the room that the users' later clears need.

@@ -1,4 +1,5 @@
-// The release and the commit of this build, and the rule of docs/operate/upgrade.md for mixing releases.
+// The release and the commit of this build, and the rule of docs/reference/compatibility.md for mixing
+// releases.
 #pragma once
 
 #include <cstdint>

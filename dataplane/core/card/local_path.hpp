@@ -1,4 +1,5 @@
-// Chooses, for one I/O queue, between the transport and local reads and writes (docs/design/local-io.md).
+// Chooses, for one I/O queue, between the transport and local reads and writes
+// (docs/internals/architecture.md).
 #pragma once
 
 #include <atomic>

@@ -1,4 +1,9 @@
-// A gateway's notices of namespaces for the software cards (docs/design/eviction.md).
+// A gateway's notices of namespaces, from which the software cards learn which values are retired.
+//
+// A card keeps notices only in memory, so the gateway sends them whenever it connects and whenever a
+// generation tag changes. Unreachable values keep their fair share until the share timeout if no running
+// gateway sends a notice for their namespace, or if the new tag equals the old one. Each clear advances the
+// tag by one, but a replaced secret keeps the tag in 1 of 127 cases.
 #pragma once
 
 #include <cstdint>

@@ -1,4 +1,9 @@
-// A queue of asynchronous reads and writes on the drives of one card (docs/design/local-io.md).
+// A queue of asynchronous reads and writes on the drives of one card.
+//
+// The queue uses io_uring, or threads where io_uring is refused. Threads need up to twice the CPU time for
+// small values. Docker also allows Linux AIO, but AIO's requests cannot hold the fence open: the last thread
+// of a killed process waits for them after the descriptors have been closed. `io_submit` can also block, and
+// all containers of a host share the limit `fs.aio-max-nr`.
 #pragma once
 
 #include <sys/uio.h>

@@ -1,5 +1,18 @@
 // Chooses the values that a full software card or memory tier evicts, by the rules in
-// docs/design/eviction.md. Performs no I/O and reads no clock.
+// docs/internals/architecture.md#eviction. Performs no I/O and reads no clock.
+//
+// A namespace is active if it was used within the share timeout. Its fair share is the contents divided by
+// the number of active namespaces. Among those, only the largest loses recently used values. No capacity is
+// reserved.
+//
+// A recently stored orphan is exempt for a short time, because its parent may still be in flight. The memory
+// tier does not evict orphans first, because their parents may be on a card or in the engine.
+//
+// A retired generation that is used again becomes live, so that a gateway with an outdated generation or
+// another secret cannot displace the values that other gateways keep using.
+//
+// A card saves neither access times nor evictions. After a restart, it orders the values by their position in
+// its log.
 #pragma once
 
 #include <chrono>

@@ -1,4 +1,4 @@
-// The fields of a gateway's envelope that guide eviction (docs/reference/protocol.md, "Values on a card").
+// The fields of a gateway's envelope that guide eviction (docs/internals/protocol.md, "Values on a card").
 #pragma once
 
 #include <algorithm>

@@ -84,7 +84,7 @@ class Dataplane {
   [[nodiscard]] std::optional<Plan> plan() const;
   // Returns one entry per card of plan(), in its order.
   [[nodiscard]] std::vector<CardView> status() const;
-  // Returns the counters and gauges by name, as docs/reference/protocol.md defines them.
+  // Returns the counters and gauges by name, as docs/internals/protocol.md defines them.
   [[nodiscard]] std::vector<std::pair<std::string, std::uint64_t>> counters() const;
   [[nodiscard]] std::vector<LatencySnapshot> latency() const { return shared_.latency.snapshot(); }
   [[nodiscard]] std::map<std::string, NamespaceSnapshot> namespace_metrics() const {

@@ -1,4 +1,4 @@
-// Authentication and encryption of values with AES-256-GCM (docs/reference/protocol.md, "Sealed values").
+// Authentication and encryption of values with AES-256-GCM (docs/internals/protocol.md, "Sealed values").
 #pragma once
 
 #include <array>

@@ -1,4 +1,4 @@
-// The 64 bytes before every payload on a card (docs/reference/protocol.md, "Values on a card").
+// The 64 bytes before every payload on a card (docs/internals/protocol.md, "Values on a card").
 #pragma once
 
 #include <array>

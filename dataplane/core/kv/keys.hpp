@@ -39,14 +39,14 @@ void init_crypto();
 [[nodiscard]] std::string next_generation(std::string_view previous, std::string_view nonce);
 
 // Returns the 7 bits with which an envelope tells the values of a namespace's generations and secrets apart
-// (docs/reference/protocol.md, "Values on a card"). `secret` has 32 zero bytes if the namespace has none.
+// (docs/internals/protocol.md, "Values on a card"). `secret` has 32 zero bytes if the namespace has none.
 [[nodiscard]] std::uint8_t generation_tag(std::string_view generation, const Secret& secret, bool encrypt);
 
 // Returns 32 random hex digits, for which next_generation(shared, nonce) has the tag that follows the tag of
 // `replaced`. A tag thus returns only after 128 clears.
 [[nodiscard]] std::string random_nonce(std::string_view shared, std::string_view replaced);
 
-// Derives the card keys of one namespace (docs/reference/protocol.md, "Values on a card"). Thread-safe.
+// Derives the card keys of one namespace (docs/internals/protocol.md, "Values on a card"). Thread-safe.
 class KeyDeriver {
  public:
   // For a namespace without a secret, pass 32 zero bytes. The card keys then differ from those of other

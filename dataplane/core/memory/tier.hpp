@@ -1,4 +1,4 @@
-// The memory tier: recent values in the host's idle memory (docs/design/memory-tier.md).
+// The memory tier: recent values in the host's idle memory (docs/internals/architecture.md).
 #pragma once
 
 #include <atomic>

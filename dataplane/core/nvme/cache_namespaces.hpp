@@ -1,5 +1,5 @@
 // A software card's vendor-specific admin commands for the namespaces of the cache, which are unrelated to
-// NVMe namespaces (docs/reference/softcard.md).
+// NVMe namespaces (docs/internals/protocol.md).
 #pragma once
 
 #include <array>

@@ -160,7 +160,7 @@ struct KvFormat {
 static_assert(sizeof(KvFormat) == 16);
 
 // Eviction statistics, which a software card reports in the vendor-specific bytes of IdentifyKvNamespace
-// (docs/reference/softcard.md).
+// (docs/internals/protocol.md).
 struct EvictionReport {
   static constexpr std::uint64_t kSignature = 0x5443'4956'4556'4B41;  // "AKVEVICT"
   static constexpr std::uint64_t kHasEvicted = 1;

@@ -1,4 +1,4 @@
-// A software card's vendor-specific extensions of the KV commands (docs/design/local-io.md).
+// A software card's vendor-specific extensions of the KV commands (docs/internals/architecture.md).
 #pragma once
 
 #include <array>

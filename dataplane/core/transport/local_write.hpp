@@ -1,4 +1,4 @@
-// The gateway's side of one local write (docs/design/local-io.md).
+// The gateway's side of one local write (docs/internals/architecture.md).
 #pragma once
 
 #include <cstdint>

@@ -1,7 +1,7 @@
-# See docs/deploy/kubernetes.md.
+# See docs/guide/kubernetes.md.
 # Choose one source of cards: server.drives, storage.enabled, cluster.release, cluster.hosts or storageDevices.
 # The containers of `server`, `storage`, `gateway` and `engine` take env, envFrom, lifecycle, resizePolicy and volumeMounts.
-# The chart computes the memory of its own containers; see docs/deploy/kubernetes-production.md.
+# The chart computes the memory of its own containers; see docs/guide/kubernetes.md.
 
 # A published chart names the published image. In a clone, run `make images` and push to your own registry.
 image:
@@ -16,7 +16,7 @@ commonLabels: {}  # for every object and pod
 # on a trusted network, for hardware cards without TLS, or during an upgrade from programs without TLS.
 allowPlainTcp: false
 # Tokens that confirm a change that discards blocks, such as a lower capacity. Each server or storage pod logs its
-# own. See "Confirm a change that discards blocks" in docs/deploy/kubernetes.md.
+# own. See "Confirm a change that discards blocks" in docs/guide/kubernetes.md.
 discardBlocks: []
 
 # Defaults for every pod. To replace one for a workload, set the same key in `server`, `storage` or `engine`.
@@ -87,10 +87,10 @@ spdk:
 # A card cluster in this release. Each pod is a storage host: the cluster service, etcd and software cards.
 storage:
   enabled: false
-  replicas: 3  # before lowering it, see "Scale the storage" in docs/runbooks/kubernetes.md
+  replicas: 3  # before lowering it, see "Scale the storage" in docs/cluster/kubernetes.md
   drainSeconds: 120  # time to move active dialogs to other pods before a pod stops; 0 disables the drain
-  dwpd: 3  # drive writes per day that the volumes are rated for; see docs/operate/endurance.md
-  # To change the next three values after the installation, see docs/runbooks/kubernetes.md.
+  dwpd: 3  # drive writes per day that the volumes are rated for; see docs/guide/storage.md#limit-the-wear
+  # To change the next three values after the installation, see docs/cluster/kubernetes.md.
   drivesPerHost: 1  # number of data volumes per pod
   drivesPerCard: 8  # maximum drives per card; a pod with more drives divides them evenly among several cards
   capacityGiB: 512  # size of each drive; 512 GiB store 14 Llama-70B prompts of 100,000 tokens
@@ -162,16 +162,16 @@ dhchap:
 
 gateway:
   # sidecar runs a gateway in each engine's pod. daemonset runs one gateway per node, for all of the node's
-  # engines, in the pods that the section `server` configures. See docs/deploy/kubernetes-gateways.md.
+  # engines, in the pods that the section `server` configures. See docs/cluster/kubernetes.md.
   mode: sidecar
-  # Further keys of gateway.yaml; see docs/operate/gateway.md. Quote an octal client_socket_mode: "0660".
+  # Further keys of gateway.yaml; see docs/cluster/gateways.md. Quote an octal client_socket_mode: "0660".
   config:
     # auto selects up to 32 workers, by the speed of the node's network links. A smaller, fixed number lowers
     # the memory request.
     thread_pool_size: auto
     core_list: auto
     # With server.share, `placement: spread` keeps one copy of each block, and uses more network bandwidth.
-    shared_memory_size: 2147483648  # 256 MiB per client process; see docs/deploy/plan.md
+    shared_memory_size: 2147483648  # 256 MiB per client process; see docs/cluster/gateways.md
     # The memory tier takes the node's idle memory, so the gateway's memory limit is 4Ti. Under a quota on
     # limits.memory, set memory_tier_size to a number of bytes, or to off.
   namespaceSecrets: ""  # Secret with the `namespace_secrets` file under `secrets.yaml`
@@ -210,7 +210,7 @@ engine:
   # `vllm serve`, `sglang serve` and their `python -m` forms. In a wrapper script, put /opt/akv/python/akv-run
   # before the engine's command.
   model: ""
-  connector: {}  # options from docs/vllm.md or docs/sglang.md, such as {namespace: llama-70b}
+  connector: {}  # options from docs/reference/options.md, such as {namespace: llama-70b}
   command: []
   args: []
   env: []

@@ -1,5 +1,5 @@
 # A Kustomize component for the model server of an llm-d guide. The model server then uses the DaemonSet of the akv
-# release `akv` in the namespace `akv`. See docs/deploy/kubernetes-stacks.md.
+# release `akv` in the namespace `akv`. See docs/guide/kubernetes.md.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:

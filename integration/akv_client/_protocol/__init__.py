@@ -1,1 +1,1 @@
-"""Encoding of the wire protocol (docs/reference/protocol.md). No I/O."""
+"""Encoding of the wire protocol (docs/internals/protocol.md). No I/O."""

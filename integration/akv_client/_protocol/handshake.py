@@ -113,7 +113,7 @@ class Handshake:
         if reply.status == wire.UNSUPPORTED:
             raise IncompatibleReleaseError(
                 f"gateway replied UNSUPPORTED to {VERSION_LINE}: {reply.message}. A gateway must be at "
-                "least as new as its clients; see docs/operate/upgrade.md"
+                "least as new as its clients; see docs/reference/compatibility.md"
             )
         if refusal := reply.refusal(wire.HELLO):
             raise refusal

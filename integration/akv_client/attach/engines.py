@@ -105,7 +105,8 @@ SGLANG = Engine(
     replaced=(
         Conflict("--hicache-storage-backend", "remove it, because SGLang takes only one storage backend"),
         Conflict(
-            "--hicache-storage-backend-extra-config", "remove it, or put akv into it as docs/sglang.md shows"
+            "--hicache-storage-backend-extra-config",
+            "remove it, or put akv into it as docs/guide/sglang.md shows",
         ),
     ),
     conflicts=(

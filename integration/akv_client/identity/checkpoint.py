@@ -3,7 +3,14 @@
 The weights are identified by the hash of the model checkpoint's files, which is the same at every parallel
 size, but takes minutes to compute. The checksum of the loaded tensors is available immediately. So the first
 engine stores the hash on the cards, under a key derived from the checksum, and later engines read that
-record. docs/design/decisions.md explains why file names and timestamps are not used instead.
+record.
+
+File names and timestamps would be an unreliable key. Different contents can have the same metadata: a blob in
+the Hugging Face cache keeps its name when it is edited, and cloned volumes have equal inode numbers. Equal
+contents can have different metadata, because each download changes the timestamps.
+
+If a file's timestamps change between loading and hashing, the hash might not describe the loaded weights, so
+the record then holds the checksum instead. All engines use the record that was stored first.
 """
 
 from __future__ import annotations

@@ -1,6 +1,10 @@
-"""Identifies the code that computes KV by its content. See "Code counts by content" in the design decisions.
+"""Identifies the code that computes KV by its content.
 
 People patch engines in place, so neither a version number nor an installer's record identifies that code.
+
+Whole packages count, and not the imported modules, because the set of imported modules differs between equal
+engines and omits the sources of kernels. No digest is kept between starts, because timestamps would be an
+unreliable key. General-purpose libraries are omitted for their size.
 """
 
 from __future__ import annotations

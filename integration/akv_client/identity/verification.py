@@ -1,4 +1,4 @@
-"""Verification requests, with which `akv verify` tests a running engine. See docs/get-started/verify.md.
+"""Verification requests, with which `akv verify` tests a running engine. See docs/guide/start.md.
 
 The `cache_salt` of a verification request has a shared part and a local part. The engine's own caches use
 both parts, but the keys on the cards use only the shared part. An "original" request stores a prompt. Its

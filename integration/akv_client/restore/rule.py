@@ -6,7 +6,7 @@ recomputing. A hit that was accepted for loading is evaluated again only if its 
 
 A hit may begin in the gateway's memory tier, continue on the server's own card, and end on a peer. These
 *parts* are read one after the other, and each is evaluated with the throughput of its card. The memory tier
-counts as a card with a queue of its own. See docs/design/overload.md.
+counts as a card with a queue of its own. See docs/internals/architecture.md.
 """
 
 from __future__ import annotations

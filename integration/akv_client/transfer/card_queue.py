@@ -1,7 +1,7 @@
 """Decides which transfer uses each card next, and when a transfer is aborted.
 
 This module does no I/O and reads no clock. Times are in seconds and sizes in bytes. See
-docs/design/overload.md.
+docs/internals/architecture.md.
 """
 
 from __future__ import annotations

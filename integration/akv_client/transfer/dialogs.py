@@ -16,7 +16,7 @@ from akv_client.transfer.parts import Part
 
 # A `Dialog` expires after this time, so that its next store looks up the whole prefix again and passes it to
 # the gateway. The time must be shorter than the interval at which the gateway refreshes a prefix to prevent
-# its eviction. See docs/design/eviction.md.
+# its eviction. See docs/internals/architecture.md#eviction.
 _RECHECK_SECONDS = 60.0
 _MAX_DIALOGS = 1024
 

@@ -1,4 +1,7 @@
-"""Gives the gateway's memory tier the blocks that a store did not write. See docs/design/memory-tier.md."""
+"""Gives the gateway's memory tier the blocks that a store did not write.
+
+See docs/internals/architecture.md.
+"""
 
 from __future__ import annotations
 

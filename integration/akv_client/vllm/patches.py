@@ -1,6 +1,9 @@
 """Lists every vLLM function that akv patches. The list must not grow: to add a patch, remove another.
 
 All of these patches detect loads and updates of weights, which vLLM's connector API does not report.
+
+The patch of the executor's RPCs also lets the workers describe their KV layouts at the start. Before 0.35,
+only one connector can use vLLM's own handshake for that, and NIXL needs it.
 """
 
 from akv_client.compat.hooks import Patch

@@ -1,4 +1,8 @@
-"""Adds akv to the KV connectors of a vLLM command. See "Combine connectors" in docs/vllm.md."""
+"""Adds akv to the KV connectors of a vLLM command. See docs/guide/vllm.md#combine-connectors.
+
+akv comes after vLLM's CPU tier. Before vLLM 0.36, the first connector with a hit loads, so in the opposite
+order the cards would serve nearly every hit.
+"""
 
 from __future__ import annotations
 

@@ -24,13 +24,13 @@ def no_etcd_fsync(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_all_checks_pass(short_path: Path, tmp_path: Path, backend: str) -> None:
-    """Runs docs/get-started/local-cluster.md, with a short trace."""
-    replace = {"akv demo": f"akv {shlex.join(DEMO)} --backend {backend}"}
+    """Runs the demo of docs/guide/start.md, with a short trace."""
+    sections = {"guide/start.md": ["Try it without a GPU"]}
+    replace = {"make demo REPORT=": f"akv {shlex.join(DEMO)} --backend {backend} --json >"}
     with (
-        follow_guide("local-cluster.md", replace=replace, varying={r"^\[ *[\d.]+ s\]": "TIME"}) as guide,
+        follow_guide(sections, replace=replace, varying={r"^\[ *[\d.]+ s\]": "TIME"}) as guide,
         open_terminal(tmp_path, TMPDIR=str(short_path)) as terminal,
     ):
-        guide.skip_build()
         guide.run(terminal)
     report = Report.model_validate_json((tmp_path / "report.json").read_bytes())
     assert tuple(check.name for check in report.checks if check.passed) == CHECK_NAMES

@@ -1,4 +1,4 @@
-"""Runs the pages of docs/get-started about one server. tests/systemd boots the installed unit."""
+"""Runs the pages of docs/guide about one server. tests/systemd boots the installed unit."""
 
 import json
 from collections.abc import Iterator
@@ -39,16 +39,21 @@ def drives(tmp_path: Path) -> Iterator[tuple[Path, Path]]:
 @pytest.mark.gate
 @pytest.mark.usefixtures("installer_venv")
 def test_one_server_guide(drives: tuple[Path, Path], tmp_path: Path) -> None:
+    sections = {
+        "guide/start.md": ["Install", "Start the engine"],
+        "guide/storage.md": ["Choose the drives"],
+        "guide/service.md": ["Keep the cache running", "Start it at boot"],
+    }
     installer = "deploy/install-akv.sh"
     replace = {
         "/mnt/nvme": "/var/lib/nvme",
         "/dev/nvme1n1": str(drives[0]),
         "/dev/nvme2n1": str(drives[1]),
-        installer: f"{installer} --root {tmp_path}/root --venv {VENV}",
+        f"dist/{installer}": f"{installer} --root {tmp_path}/root --venv {VENV}",
     }
     unshare = ("unshare", "--mount", "--net")
     with (
-        follow_guide("one-server.md", replace=replace, varying=VARYING) as guide,
+        follow_guide(sections, replace=replace, varying=VARYING) as guide,
         # The page shows exact hit ratios, so a lookup must not skip a card because the machine is busy.
         open_terminal(REPO_ROOT, unshare, AKV_CONFIG_LOOKUP_TIMEOUT_MS="2000") as server,
         open_terminal(REPO_ROOT, ("nsenter", f"--target={server.pid}", "-m", "-n", "-w"), USER="me") as user,
@@ -85,9 +90,9 @@ def test_one_server_guide(drives: tuple[Path, Path], tmp_path: Path) -> None:
 
 @pytest.mark.root
 def test_containers_and_jobs_guide(tmp_path: Path) -> None:
-    # Other tiers install the wheels, and run `akv verify` and the script with the real vLLM.
+    # The engines tier runs `akv verify` and a script with the real vLLM.
+    sections = {"guide/service.md": ["Use a rented container", "Use Slurm"]}
     replace = {
-        "pip install": ": pip install",
         "akv verify  ": "wait $!",
         "/workspace": "/var/lib",
         "200G": "32M",
@@ -96,13 +101,14 @@ def test_containers_and_jobs_guide(tmp_path: Path) -> None:
     install_stand_in(tmp_path, "vllm", "0.36.0")
     (tmp_path / "job.py").write_text("import akv_client; print(akv_client.__file__)")
     with (
-        follow_guide("containers-and-jobs.md", replace=replace, varying={}) as guide,
+        follow_guide(sections, replace=replace, varying={}) as guide,
         open_terminal(tmp_path, ("unshare", "--mount", "--net"), USER="me") as user,
     ):
         user.run(PRIVATE_MACHINE + '\nsrun() { "$@"; }')
         user.run(f"export PATH=$PATH:{tmp_path} PYTHONPATH=$PYTHONPATH:{tmp_path}")
-        assert '"started"' in guide.run(user)
-        assert "is in /var/lib/akv.card, and may take up to 32 MiB" in guide.run(user)
+        engine = guide.run(user)
+        assert '"started"' in engine
+        assert "is in /var/lib/akv.card, and may take up to 32 MiB" in engine
         job = guide.run(user)
         assert "is in /var/lib/me/akv/akv.card" in job
         assert "/akv/client/" in job

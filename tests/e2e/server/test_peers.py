@@ -12,7 +12,7 @@ import pytest
 
 from tests.hosts import namespace_skip_reason
 from tests.support.addresses import LoopbackNet
-from tests.support.akv_command import START_TIMEOUT
+from tests.support.akv_command import START_TIMEOUT, run_akv
 from tests.support.guide import follow_guide, open_terminal
 from tests.support.peers import NAMESPACE, Chat, PeerServer, new_secret, peer_group
 from tests.support.procs import Program, python_module, wait_until
@@ -61,7 +61,8 @@ def _assert_gain_is_shown(chat: Chat, writer: PeerServer, reader: PeerServer) ->
 
 
 def test_guide(short_path: Path) -> None:
-    """Runs docs/get-started/peers.md on the first server. tests/systemd starts the unit with peers."""
+    """Runs docs/guide/peers.md on the first server. tests/systemd starts the unit with peers."""
+    sections = {"guide/peers.md": ["Start the servers", "Check the peers", "Start it at boot"]}
     units = short_path / "etc"
     units.mkdir()
     replacements = {"/dev/nvme1n1 /dev/nvme2n1": CAPACITY, "/etc/akv": str(units)}
@@ -75,7 +76,7 @@ def test_guide(short_path: Path) -> None:
         first, second, third = group.servers
         environment = {"HOME": str(short_path), "AKV_DIR": str(first.directory)}
         with (
-            follow_guide("peers.md", replace=replacements, varying=varying) as guide,
+            follow_guide(sections, replace=replacements, varying=varying) as guide,
             open_terminal(short_path, first.host.command(["env"]), **environment) as server,
             open_terminal(short_path, (), **environment) as user,
         ):
@@ -166,6 +167,11 @@ def test_status_names_each_mistake(short_path: Path) -> None:
         second.start(*group.options)
         first.wait_peers({second: "duplicate-serial"})
         first.wait_restored(first.store())
+
+        second.stop()
+        assert run_akv("remove", "--yes", "--dir", second.directory) == 0  # The alarm names this fix.
+        second.start(*group.options, CAPACITY)
+        first.wait_restored(second.store())
 
 
 def test_both_servers_report_a_list_that_omits_a_peer(short_path: Path) -> None:

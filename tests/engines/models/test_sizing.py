@@ -1,4 +1,4 @@
-"""`akv size` answers for every architecture that docs/models.md calls layout checked, as vLLM plans it."""
+"""`akv size` answers for every architecture that the manual calls layout checked, as vLLM plans it."""
 
 from dataclasses import replace
 from typing import Any

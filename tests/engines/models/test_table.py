@@ -1,4 +1,4 @@
-"""Every generative architecture of vLLM has the result that docs/models.md states."""
+"""Every generative architecture of vLLM has the result that docs/reference/models.md states."""
 
 from dataclasses import replace
 

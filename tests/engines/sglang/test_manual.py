@@ -1,4 +1,4 @@
-"""The one real SGLang server in CI, with the command of docs/sglang.md. See `engine_manual`."""
+"""The one real SGLang server in CI, with the command of docs/guide/sglang.md. See `engine_manual`."""
 
 import base64
 import json

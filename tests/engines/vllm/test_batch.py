@@ -1,4 +1,4 @@
-"""Warms a cache with `vllm run-batch` and moves it to another machine, as docs/operate/files.md describes."""
+"""Warms a cache with `vllm run-batch` and moves it to another machine, as docs/guide/storage.md describes."""
 
 import json
 import os

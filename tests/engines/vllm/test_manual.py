@@ -1,4 +1,4 @@
-"""Real vLLM servers with default settings and the commands of docs/vllm.md. See `engine_manual`."""
+"""Real vLLM servers with default settings and the commands of docs/guide/vllm.md. See `engine_manual`."""
 
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""`akv run python job.py` with the line that docs/get-started/containers-and-jobs.md gives for `LLM`."""
+"""`akv run python job.py` with the line that docs/guide/vllm.md gives for `LLM`."""
 
 import fcntl
 import os
@@ -10,8 +10,8 @@ from akv_client.attach.launcher import LLM_ARGUMENT
 
 from bench.vllm.server import CPU_ENVIRONMENT, ENGINE_PYTHON
 from tests.support.akv_command import processes_using
-from tests.support.guide import PAGES
 from tests.support.procs import START, Program, python_module, wait_until
+from tests.support.runbook import read_section
 
 START_TIMEOUT = 900
 # The script exits right after its reply, without waiting for the stores.
@@ -36,7 +36,7 @@ if __name__ == "__main__":
 
 
 def test_page_has_the_line_that_akv_run_prints() -> None:
-    assert LLM_ARGUMENT in (PAGES / "containers-and-jobs.md").read_text()
+    assert LLM_ARGUMENT in read_section("Use `LLM` in a script or a notebook", "guide/vllm.md")
 
 
 @pytest.mark.parametrize("multiprocessing", ["1", "0"], ids=["engine process", "one process"])

@@ -20,14 +20,16 @@ ONE_LENGTH = ("--max-context", 3 * BLOCK)
 
 
 def test_healthy_server_passes_under_stress(engine: VllmServer, tmp_path: Path) -> None:
-    """Runs docs/get-started/verify.md."""
+    """Runs docs/guide/start.md."""
     replace = {
         # A tiny model may compute faster than it restores, which fails `speed`.
         "akv verify\n": f"akv verify {engine.url} --max-context {3 * BLOCK} || [ $? = 1 ]\n",
         ">report.json": f"{engine.url} >report.json || [ $? = 1 ]",
     }
     with (
-        follow_guide("verify.md", replace=replace, varying={r"\d[\d,.]*": "N"}) as guide,
+        follow_guide(
+            {"guide/start.md": ["Verify it"]}, replace=replace, varying={r"\d[\d,.]*": "N"}
+        ) as guide,
         open_terminal(tmp_path, COLUMNS="110") as terminal,
     ):
         guide.run(terminal)

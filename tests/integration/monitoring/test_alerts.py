@@ -15,8 +15,10 @@ def test_rules_fire_as_specified() -> None:
 
 
 def test_every_alert_has_a_case_and_a_runbook() -> None:
-    page = "docs/troubleshoot/alerts.md"
-    sections = re.findall(r"(?m)^### (\w+)$", (REPO_ROOT / page).read_text().partition("\n## Alerts\n")[2])
+    page = "docs/reference/alarms.md"
+    sections = re.findall(
+        r"(?m)^### (\w+)$", (REPO_ROOT / page).read_text().partition("\n## Prometheus alerts\n")[2]
+    )
     runbooks = {rule["alert"]: rule["annotations"]["runbook"] for rule in alert_rules()}
     assert runbooks == {name: f"{page}#{name.lower()}" for name in sections}
     assert set(re.findall(r'alertname="(\w+)"', CASES.read_text())) == set(runbooks)

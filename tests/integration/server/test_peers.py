@@ -74,6 +74,7 @@ async def test_a_closed_port_is_named(loopback_net: LoopbackNet) -> None:
 
 
 async def test_an_eavesdropper_sees_no_secret_and_cannot_replay_the_answer(loopback_net: LoopbackNet) -> None:
+    """Threat model: a network attacker cannot pose as a peer, or learn the peers' secret."""
     recorded: list[Response] = []
 
     async def replay(request: Request) -> Response:
@@ -88,6 +89,8 @@ async def test_an_eavesdropper_sees_no_secret_and_cannot_replay_the_answer(loopb
 
 @pytest.mark.parametrize("padding", [1, MAX_ANSWER_BYTES])
 async def test_a_changed_answer_is_refused(loopback_net: LoopbackNet, padding: int) -> None:
+    """Threat model: a network attacker cannot pose as a peer, or learn the peers' secret."""
+
     async def change(request: Request) -> Response:
         response = await HONEST(request)
         return replace(response, body=response.body + b" " * padding)
@@ -96,6 +99,7 @@ async def test_a_changed_answer_is_refused(loopback_net: LoopbackNet, padding: i
 
 
 async def test_a_relay_cannot_pose_as_a_peer(loopback_net: LoopbackNet) -> None:
+    """Threat model: a network attacker cannot pose as a peer, or learn the peers' secret."""
     peer = HostPort(loopback_net.host(2), PEER_PORT)
 
     async def relay(request: Request) -> Response:

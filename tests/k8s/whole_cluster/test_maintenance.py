@@ -1,4 +1,4 @@
-"""docs/runbooks/kubernetes.md, while every engine is under verified load. Pod 0's node has no engine."""
+"""docs/cluster/kubernetes.md, while every engine is under verified load. Pod 0's node has no engine."""
 
 from __future__ import annotations
 
@@ -76,9 +76,7 @@ def test_rolling_upgrade_keeps_the_quorum_the_blocks_and_an_operators_drain(
     [serial] = storage.serials(1)
     with undisturbed(*releases), keeps_blocks(daemonset, sidecar), ThreadPoolExecutor(1) as executor:
         storage.clustercli("cards", "drain", serial)
-        upgrade = executor.submit(
-            Runbook("Upgrade on Kubernetes", cluster.namespace, "operate/upgrade.md", TAG="next").step
-        )
+        upgrade = executor.submit(Runbook("Upgrade on Kubernetes", cluster.namespace, TAG="next").step)
 
         def finished() -> bool:
             # A pod is ready only while its member has a quorum.

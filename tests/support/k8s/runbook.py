@@ -18,10 +18,8 @@ _BLOCK = re.compile(r"^```sh\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 class Runbook:
     """One section, with the shell variables that it asks the reader to set."""
 
-    def __init__(
-        self, title: str, namespace: Namespace, pages: str = "*/kubernetes*.md", **variables: object
-    ) -> None:
-        self._blocks = deque(_BLOCK.findall(read_section(title, pages)))
+    def __init__(self, title: str, namespace: Namespace, **variables: object) -> None:
+        self._blocks = deque(_BLOCK.findall(read_section(title, "*/kubernetes.md")))
         self._namespace = namespace
         self._variables = [f"{name}={value}" for name, value in variables.items()]
 

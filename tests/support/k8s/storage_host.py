@@ -1,4 +1,4 @@
-"""A storage host with mTLS, run from the image with the options in docs/deploy/install.md."""
+"""A storage host with mTLS, run from the image with the options in docs/cluster/install.md."""
 
 from __future__ import annotations
 

@@ -12,7 +12,7 @@ from tests.support.model_table.architectures import Architecture
 from tests.support.model_table.results import LayoutChecked, NotBuilt, Refused, Result
 from tests.support.paths import REPO_ROOT
 
-PAGE = REPO_ROOT / "docs/models.md"
+PAGE = REPO_ROOT / "docs/reference/models.md"
 _MARKER = "<!-- `python -m tests.support.model_table` generates the rest of this page. -->\n"
 _RELEASE = release_numbers(newest_release("vLLM"))[1]
 _SUMMARY = """

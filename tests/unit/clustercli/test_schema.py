@@ -182,7 +182,7 @@ def entries(value: Any, path: str) -> list[tuple[str, str, Any]]:
 
 
 def documented_keys() -> dict[str, set[str]]:
-    table = PAGE.read_text(encoding="utf-8").partition("## JSON")[2]
+    table = PAGE.read_text(encoding="utf-8").partition("## clustercli")[2]
     rows = re.findall(r"^\| (`[^|]*`) \| (.*) \|$", table, re.MULTILINE)
     return {
         name: set(re.findall(r"`(\w+)`", text))

@@ -1,17 +1,20 @@
-"""The generated reference pages, the source paths in CONTRIBUTING.md, and the tests behind the manual."""
+"""The generated reference pages, the source paths in CONTRIBUTING.md, and the index."""
 
 import re
+from enum import StrEnum
 
 import pytest
 from pydantic import BaseModel, Field
 
 from akv.cli.main import main as akv_main
 from clustercli.main import main as clustercli_main
-from tests.support.guide import PAGES
 from tests.support.paths import REPO_ROOT
 from tools.chart_engines import ENGINES_FILE, render_engines
 from tools.chart_schema import SCHEMA_FILE, render_schema
-from tools.docs_reference import describe_command, describe_settings, render_pages
+from tools.docs_reference.commands import describe_command
+from tools.docs_reference.pages import render_pages
+from tools.docs_reference.settings import describe_settings
+from tools.docs_reference.source import member_docstrings
 
 
 def test_settings_show_alias_default_range_and_nested_fields() -> None:
@@ -68,16 +71,25 @@ def test_code_map_paths_exist() -> None:
     assert missing == []
 
 
-def test_threat_model_names_existing_tests() -> None:
-    rows = re.findall(r"^\| .* \| (`.*`) \|$", (REPO_ROOT / "docs/deploy/threat-model.md").read_text(), re.M)
-    existing = set()
-    for path in (REPO_ROOT / "tests").rglob("*"):
-        if path.suffix in {".py", ".cpp"}:
-            existing |= {path.stem, *re.findall(r"(?:def |TEST\w*\(\w+,\s)(\w+)", path.read_text())}
-    assert rows
-    assert set(re.findall(r"\w+", " ".join(rows))) - existing == set()
+def test_an_undocumented_alarm_fails_the_build() -> None:
+    class Alarms(StrEnum):
+        FIRST = "first"
+        """The first alarm."""
+        SECOND = "second"
+
+    docstrings = member_docstrings(Alarms)
+    assert next(docstrings) == ("first", "The first alarm.")
+    with pytest.raises(ValueError, match=r"Alarms\.SECOND"):
+        next(docstrings)
 
 
-def test_every_getting_started_page_is_run() -> None:
-    tests = "".join(path.read_text() for path in (REPO_ROOT / "tests").rglob("test_*.py"))
-    assert set(re.findall(r'follow_guide\("([\w.-]+)"', tests)) == {page.name for page in PAGES.iterdir()}
+def test_no_alarm_has_a_name_outside_the_documented_enums() -> None:
+    files = [path for folder in ("controlplane", "clustercli") for path in (REPO_ROOT / folder).rglob("*.py")]
+    literal_name = re.compile(r'\bAlarm\(\s*"(?:warning|critical)",\s*f?"')
+    assert [path for path in files if literal_name.search(path.read_text())] == []
+
+
+def test_index_lists_every_page() -> None:
+    docs = REPO_ROOT / "docs"
+    listed = set(re.findall(r"\]\(([\w/-]+\.md)\)", (docs / "index.md").read_text()))
+    assert listed | {"index.md"} == {str(page.relative_to(docs)) for page in docs.rglob("*.md")}

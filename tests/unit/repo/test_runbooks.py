@@ -9,12 +9,12 @@ from tests.support.paths import REPO_ROOT
 
 DOCS = REPO_ROOT / "docs"
 _OPTION = re.compile(r"(?<![\w-])--[a-z][a-z-]*")
-_COMMAND = re.compile(r"(?<![\w/.=-])(?:deploy/)?(clustercli|akv|install-awide-cluster\.sh) ([^|;&\n]*)")
+_COMMAND = re.compile(r"(?<![\w/.=-])(?:deploy/)?(clustercli|akv|install-awide-cluster\.sh) ([^|;&(\n]*)")
 
 
 def commands() -> Iterator[tuple[str, str]]:
     """Yield the program and the arguments of each command in a shell block or in backticks."""
-    for page in DOCS.glob("runbooks/*.md"):
+    for page in (DOCS / "cluster/recover.md", DOCS / "cluster/kubernetes.md"):
         for block, inline in re.findall(r"```sh\n(.*?)```|`([^`]+)`", page.read_text(), re.DOTALL):
             for line in (block.replace("\\\n", "") or inline.replace("\n", " ")).splitlines():
                 if not line.startswith("helm"):  # whose release is named akv

@@ -58,7 +58,7 @@ def test_workflow_runs_each_suite_as_a_job() -> None:
 
 
 def test_manual_lists_each_suite() -> None:
-    page = (REPO_ROOT / "docs/design/testing.md").read_text()
+    page = (REPO_ROOT / "docs/internals/testing.md").read_text()
     assert not [suite for suite in suites() if f"`make {suite}`" not in page]
 
 

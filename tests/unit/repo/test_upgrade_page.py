@@ -1,4 +1,4 @@
-"""The tables of docs/operate/upgrade.md have a true row for this release."""
+"""The tables of docs/reference/compatibility.md have a true row for this release."""
 
 from akv_client.compat.releases import TESTED_RELEASES
 
@@ -8,7 +8,7 @@ from tests.support.runbook import read_section
 
 
 def find_row(title: str, version: str) -> dict[str, str]:
-    lines = read_section(title, "operate/upgrade.md").splitlines()
+    lines = read_section(title, "reference/compatibility.md").splitlines()
     heading, *rows = (line.strip("| ").split(" | ") for line in lines if line.startswith("|"))
     [row] = (row for row in rows if row[0] == version)
     return dict(zip(heading[1:], row[1:], strict=True))

@@ -29,7 +29,7 @@ def test_each_problem_has_its_own_fix_and_is_documented() -> None:
     findings = check_local_reads([card(state) for state in states])
     assert {finding.result for finding in findings} == {"warning"}
     assert len({finding.remedy for finding in findings}) == len(states)
-    page = (REPO_ROOT / "docs/troubleshoot/gateway.md").read_text()
+    page = (REPO_ROOT / "docs/reference/alarms.md").read_text()
     assert all(f"| `{state}` |" in page for state in PROBLEMS)
 
 

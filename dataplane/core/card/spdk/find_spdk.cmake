@@ -1,5 +1,5 @@
 # Looks for SPDK. Sets SPDK_FOUND and pkg-config's other SPDK_* variables, and writes the outcome to kv-spdk.txt in
-# the build folder, for the scripts that hide CMake's output. See docs/deploy/rdma.md#build-with-spdk.
+# the build folder, for the scripts that hide CMake's output. See docs/cluster/gateways.md#use-spdk.
 set(spdk_minimum_version 26.05)  # the first release whose NVMe driver supports the KV command set
 set(spdk_modules spdk_nvme spdk_env_dpdk spdk_sock_posix libibverbs openssl uuid)
 
@@ -66,7 +66,7 @@ else()
   akv_check_spdk()
   execute_process(COMMAND ${PKG_CONFIG_EXECUTABLE} --list-all OUTPUT_VARIABLE installed ERROR_QUIET)
   string(CONCAT advice "${problem} (PKG_CONFIG_PATH='${saved_PKG_CONFIG_PATH}'). "
-         "Install what docs/deploy/rdma.md#build-with-spdk lists, or set AKV_SPDK=off.")
+         "Install what docs/cluster/gateways.md#use-spdk lists, or set AKV_SPDK=off.")
   if(NOT problem)
     set(SPDK_FOUND TRUE)
     set(outcome "kv-spdk: using SPDK ${version}")

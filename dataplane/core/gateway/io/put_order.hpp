@@ -17,7 +17,7 @@ namespace akv::gateway {
 
 // Returns the maximum bytes of later blocks that may be stored before an earlier block has finished. A full
 // software card evicts a block if its parent has not arrived within twice as many bytes
-// (docs/design/eviction.md).
+// (docs/internals/architecture.md#eviction).
 [[nodiscard]] constexpr std::uint64_t put_window(std::uint64_t card_size) noexcept {
   return card_size / 32;
 }

@@ -1,4 +1,4 @@
-// The effect of a PUT or DELETE on the memory tier (docs/design/memory-tier.md).
+// The effect of a PUT or DELETE on the memory tier (docs/internals/architecture.md).
 #pragma once
 
 #include <cstdint>

@@ -1,4 +1,4 @@
-// The placement rules, free of I/O. docs/design/placement.md explains them.
+// The placement rules, free of I/O. docs/internals/architecture.md#placement explains them.
 #pragma once
 
 #include <array>

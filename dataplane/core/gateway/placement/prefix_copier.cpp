@@ -170,8 +170,8 @@ void PrefixCopier::count_read(const UsableCards& cards, const std::shared_ptr<co
 //
 // A gateway sees only its own reads, so the votes are stored on a card. The prefix has kVoteMarkers marker
 // keys. A vote stores one of these keys, and the tally is the number of keys present, which avoids a
-// read-modify-write (docs/design/placement.md). `hit` is a hash that identifies the prefix. `ballot` selects
-// the marker key, and differs between gateways and between successive votes.
+// read-modify-write (docs/internals/architecture.md#placement). `hit` is a hash that identifies the prefix.
+// `ballot` selects the marker key, and differs between gateways and between successive votes.
 Task<> PrefixCopier::run_vote(Fanout& fanout, CopyJob job, std::uint64_t hit, std::uint64_t ballot) {
   ++running_votes_;
   pending_.fetch_add(1, std::memory_order_relaxed);

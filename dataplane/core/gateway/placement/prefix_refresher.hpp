@@ -1,5 +1,5 @@
 // Keeps a card from evicting blocks that are in use but are not read from that card, by touching those blocks
-// (docs/design/eviction.md).
+// (docs/internals/architecture.md#eviction).
 #pragma once
 
 #include <cstdint>

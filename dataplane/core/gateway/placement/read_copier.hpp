@@ -1,5 +1,9 @@
 // Stores values on the cards in the background: those that GETs have read from other servers
-// (docs/design/placement.md), and those that PUTs gave only to the memory tier.
+// (docs/internals/architecture.md#placement), and those that PUTs gave only to the memory tier.
+//
+// A value waits in the memory tier, or else on the heap. Its checksum is verified again before the write, so
+// a client that overwrites its buffer cannot cause a wrong block. Copies yield to the clients' requests, and
+// are shed if too many wait. The next GET then copies the remainder of the hit.
 #pragma once
 
 #include <atomic>

@@ -1,4 +1,4 @@
-// Serves PUT and ANCHOR requests. docs/design/placement.md explains the choice of the card.
+// Serves PUT and ANCHOR requests. docs/internals/architecture.md#placement explains the choice of the card.
 #include <algorithm>
 #include <array>
 #include <memory>

@@ -1,4 +1,4 @@
-// The counters that STATS reports. docs/reference/protocol.md defines them.
+// The counters that STATS reports. docs/internals/protocol.md defines them.
 #pragma once
 
 #include <array>

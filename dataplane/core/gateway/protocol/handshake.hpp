@@ -1,4 +1,4 @@
-// Version negotiation and mutual authentication in HELLO (docs/reference/protocol.md). No I/O.
+// Version negotiation and mutual authentication in HELLO (docs/internals/protocol.md). No I/O.
 #pragma once
 
 #include <cstdint>

@@ -1,4 +1,4 @@
-// Per-namespace state that all sessions share: policy, generation and write budget (docs/operate/tenants.md).
+// Per-namespace state that all sessions share: policy, generation and write budget (docs/guide/security.md).
 #pragma once
 
 #include <atomic>
@@ -74,8 +74,8 @@ struct NamespaceStatus {
 // The namespaces and their generations. A generation is part of every card key, so a new generation makes all
 // stored blocks unreachable. A namespace normally uses the cluster's shared generation. A clear on this
 // gateway is pending until the shared generation includes it. Meanwhile the namespace uses a private
-// generation: the shared generation hashed with a nonce (docs/design/clears.md). dataplane/generations.py
-// saves this state. Thread-safe.
+// generation: the shared generation hashed with a nonce (docs/internals/architecture.md#clears).
+// dataplane/generations.py saves this state. Thread-safe.
 class NamespaceTable {
  public:
   // Limits the pending clears that were made on this gateway.

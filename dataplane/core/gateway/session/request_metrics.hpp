@@ -46,7 +46,7 @@ struct NamespaceSnapshot {
   std::vector<std::uint64_t> lookup_latency;  // EXISTS requests per bucket
 };
 
-// The counters of one namespace, as docs/reference/protocol.md defines them. Thread-safe.
+// The counters of one namespace, as docs/internals/protocol.md defines them. Thread-safe.
 class NamespaceCounters {
  public:
   void count(const Request& request, std::chrono::nanoseconds duration) noexcept;

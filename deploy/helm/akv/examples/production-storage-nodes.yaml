@@ -1,5 +1,5 @@
 # Five dedicated nodes with two 7.68 TB drives each, for engines in other releases (see other-namespace.yaml).
-# Sized for Llama-70B with one agent request per second; see docs/deploy/kubernetes-production.md.
+# Sized for Llama-70B with one agent request per second; see docs/cluster/kubernetes.md.
 engine:
   enabled: false
 storage:

@@ -1,5 +1,5 @@
 {{/*
-Templates that provide a gateway's certificate and the cards' key. See docs/deploy/kubernetes-credentials.md.
+Templates that provide a gateway's certificate and the cards' key. See docs/cluster/kubernetes.md.
 */}}
 
 {{/* Not empty if the gateway fetches its credentials from a Secret that the storage pods publish. */}}

@@ -1,4 +1,4 @@
-{{/* Memory requests and limits. See "Limit memory" in docs/deploy/kubernetes-production.md. */}}
+{{/* Memory requests and limits. See "Limit memory" in docs/guide/kubernetes.md. */}}
 
 {{/* Converts a Kubernetes quantity, such as 500m, 1.5Gi or 2e9, to a number. */}}
 {{- define "akv.quantity" -}}

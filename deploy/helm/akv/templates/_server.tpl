@@ -1,4 +1,4 @@
-{{/* Parts of server.yaml, the DaemonSet of `akv serve`. See docs/deploy/kubernetes.md. */}}
+{{/* Parts of server.yaml, the DaemonSet of `akv serve`. See docs/guide/kubernetes.md. */}}
 
 {{/* Not empty if server.drives includes a block device, which only a privileged container can open. */}}
 {{- define "akv.server.hasDevices" -}}

@@ -1,6 +1,6 @@
 {{- if .Values.storage.enabled }}
 {{- /*
-The chart creates empty Secrets, and the storage pods fill them; see docs/deploy/kubernetes-credentials.md. The
+The chart creates empty Secrets, and the storage pods fill them; see docs/cluster/kubernetes.md. The
 pods may not create Secrets, because creating a Secret of the service-account-token type would give them the token
 of any service account in the namespace. Patching is safe, because a Secret's type cannot change.
 */}}

@@ -1,5 +1,5 @@
 {{- if .Values.storage.enabled }}
-{{- /* Refuses upgrades that would harm the storage pods, before anything changes. See docs/runbooks/kubernetes.md. */}}
+{{- /* Refuses upgrades that would harm the storage pods, before anything changes. See docs/cluster/kubernetes.md. */}}
 {{- $statefulSet := include (print .Template.BasePath "/storage.yaml") . | splitList "\n---\n" | last | fromYaml }}
 {{- $name := $statefulSet.metadata.name }}
 {{- $pod := $statefulSet.spec.template }}
@@ -8,7 +8,7 @@
 {{- $installed := lookup "v1" "ConfigMap" .Release.Namespace (printf "%s-checksums" $name) }}
 {{- if lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
 {{- if ne $claimsChecksum (dig "data" "claims" $claimsChecksum $installed) }}
-{{- fail "Kubernetes cannot change the volumes of a StatefulSet (storage.capacityGiB, drivesPerHost or persistence); follow \"Grow the cards\" or \"Add drives\" in docs/runbooks/kubernetes.md" }}
+{{- fail "Kubernetes cannot change the volumes of a StatefulSet (storage.capacityGiB, drivesPerHost or persistence); follow \"Grow the cards\" or \"Add drives\" in docs/cluster/kubernetes.md" }}
 {{- end }}
 {{- end }}
 apiVersion: v1

@@ -1,7 +1,7 @@
 """Owns the records of an engine's requests, and makes the decisions that depend on the cards' queues.
 
 This module does no I/O and reads no clock. Positions are in tokens, sizes are as in `CardHit`, and times are
-in seconds on the clock of `Rate.measured_at`. See docs/design/overload.md.
+in seconds on the clock of `Rate.measured_at`. See docs/internals/architecture.md.
 """
 
 from __future__ import annotations

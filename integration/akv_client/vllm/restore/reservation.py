@@ -3,6 +3,9 @@
 A connector can only make vLLM skip a request. vLLM then searches its prefix cache for the next request, and
 so on through the whole queue, in every step. Each search visits all blocks of a shared system prompt. vLLM
 does stop at the first request that does not fit, so akv reserves the free blocks until the step ends.
+
+vLLM's `--max-num-inflight-kv-loads` could stop the pass too, but only in recent releases, and only at a
+request that claims a hit.
 """
 
 from __future__ import annotations

@@ -48,7 +48,7 @@ def _create_occupancy(
 
 
 class Restores:
-    """Manages the requests' lookups and loads across vLLM's steps. See CONTRIBUTING.md.
+    """Manages the requests' lookups and loads across vLLM's steps. See docs/internals/architecture.md.
 
     Use only on the scheduler's thread.
 

@@ -3,7 +3,12 @@
 A broadcast is a collective, which hangs the engine unless all ranks run it in the same order as the model's
 own collectives. Broadcasts therefore run on the model's thread and stream, in a step that the scheduler
 chooses. They depend only on the load's job: a failed or cancelled load is broadcast in full too, and vLLM
-then ignores the blocks that any rank reports as invalid. See docs/design/decisions.md.
+then ignores the blocks that any rank reports as invalid.
+
+The scheduler names a load once all workers have reported the end of their reads. A worker reports the load to
+vLLM only when its GPU has run the broadcasts, so that vLLM cannot reuse the blocks earlier. The broadcasts
+use the model's own communicator, because a second one would take GPU memory and could deadlock with the
+first.
 """
 
 from __future__ import annotations

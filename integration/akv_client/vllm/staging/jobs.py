@@ -13,7 +13,7 @@ SKIPPED = -1
 """Placeholder id for a block that is part of a loaded chunk, but must not be written to the device."""
 
 # A drive reads a value of at least this size directly into a buffer with this alignment. See
-# docs/design/local-io.md.
+# docs/internals/architecture.md.
 _MIN_LOCAL_READ_BYTES = 256 << 10
 _DRIVE_BLOCK_BYTES = 4096
 

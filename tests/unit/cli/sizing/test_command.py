@@ -17,7 +17,7 @@ from akv.cli.sizing.full_card import full_card
 from bench.model_configs import CONFIGS
 from tests.support.akv_command import run_akv, write_conversations, write_trace
 from tests.support.model_configs import MODELOPT_FILE, write_model
-from tests.support.paths import REPO_ROOT
+from tests.support.runbook import read_section
 
 LLAMA = CONFIGS["Llama-3.3-70B"]
 BLOCK_BYTES = 64 * 320 * 1024
@@ -202,7 +202,7 @@ def test_default_output_fits_one_screen(
 
 def test_json_keys_are_documented(size: Size) -> None:
     report = json.loads(size("--json"))
-    section = (REPO_ROOT / "docs/deploy/size.md").read_text().partition("## JSON")[2].partition("\n## ")[0]
+    section = read_section("akv size", "reference/json.md")
     keys = {*report, *report["hardware"], *report["curve"][0], *report["tiered"]}
     assert set(re.findall(r"`(\w+)`", section)) == keys
 

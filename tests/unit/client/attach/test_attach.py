@@ -175,7 +175,7 @@ def test_manual_shows_the_flags_that_are_added(engine: str) -> None:
     def parse(words: list[str]) -> list[Any]:
         return [json.loads(word) if word.startswith("{") else word for word in words]
 
-    blocks = re.findall(r"```sh\n(.*?)```", (REPO_ROOT / f"docs/{engine}.md").read_text(), re.DOTALL)
+    blocks = re.findall(r"```sh\n(.*?)```", (REPO_ROOT / f"docs/guide/{engine}.md").read_text(), re.DOTALL)
     block = next(block for block in blocks if f"akv_client.{engine}" in block)
     words = shlex.split(block.replace("\\\n", ""))
     assert parse(words[words.index("MODEL") + 1 :]) == parse(added(f"{engine} serve MODEL"))

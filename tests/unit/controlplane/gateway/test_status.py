@@ -11,6 +11,7 @@ from controlplane.gateway.metrics import ClusterStatus, GatewayStatus, render
 from controlplane.gateway.status import ACTIVE_SECONDS, IDLE_POLLS, IDLE_SECONDS, PollInterval
 from tests.support.gateway_plans import make_plan
 from tests.support.paths import REPO_ROOT
+from tests.support.runbook import read_section
 
 CLUSTER = ClusterStatus(
     stale=False,
@@ -118,7 +119,7 @@ def test_every_card_fault_is_documented() -> None:
     functions = (function for source in sources for function in source.split("\n}\n"))
     (fault_names,) = (function for function in functions if 'return "wrong-digest";' in function)
     names = re.findall(r'return "([a-z-]+)";', fault_names)
-    manual = (REPO_ROOT / "docs/troubleshoot/gateway.md").read_text().partition("## Card faults")[2]
+    manual = read_section("Card faults", "reference/alarms.md")
     assert sorted(names) == sorted(re.findall(r"^\| `([a-z-]+)` \|", manual, re.MULTILINE))
 
 

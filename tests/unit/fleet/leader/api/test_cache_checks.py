@@ -111,7 +111,7 @@ def test_leader_knows_which_built_in_recipes_have_a_connector() -> None:
     assert [name for name, recipe in BUILT_IN.items() if not starts_engine(recipe.command)] == ["llamacpp"]
 
 
-@pytest.mark.parametrize("file", ["docs/operate/fleet.md", "clustercli/fleet/commands/engines.py"])
+@pytest.mark.parametrize("file", ["docs/fleet.md", "clustercli/fleet/commands/engines.py"])
 def test_examples_provision_supported_releases(file: str) -> None:
     examples = re.findall(r"\b(vllm|sglang)=(\d[\w.]*)", (REPO_ROOT / file).read_text())
     assert examples
