@@ -47,7 +47,7 @@ def _stored_text(namespace: dict[str, Any]) -> str:
 def cleared_text(namespace: dict[str, Any], program: str = "clustercli") -> str:
     text = f"Namespace {namespace['name']} is cleared."
     if namespace["gateways"] == 0:
-        return f"{text} No gateway reports a client in it: check the name with `{program} stats`."
+        return f"{text} It has no client now, so check its name with `{program} namespace list`."
     return f"{text} `{program} namespace list` shows whether any gateway is still behind."
 
 

@@ -240,14 +240,8 @@ class Removal:
             (self.paths.state / DRIVES_FILE).unlink(missing_ok=True)
 
 
-def forget_clears(paths: ServerPaths) -> bool:
-    """Delete a stopped server's record of clears, and with it the access to all of its blocks.
-
-    The marker beside the record stays. The next start therefore treats the clears as lost, and serves no
-    earlier block.
-
-    Returns:
-        False if the server has no clears, in which case nothing has changed.
+def has_clears(paths: ServerPaths) -> bool:
+    """Return True if a stopped server has a record of clears, which `forget_clears` may delete.
 
     Raises:
         ServerError: A server runs, a later release wrote the directory, or the directory is inaccessible.
@@ -256,10 +250,20 @@ def forget_clears(paths: ServerPaths) -> bool:
         clears = GenerationsFile(paths.work)
         if later_state_files(paths) or clears.is_later():
             raise ServerError(f"a later release wrote {paths.state}; run this command with that release")
-        if not clears.marker.exists():
-            return False
-        clears.path.unlink(missing_ok=True)
-    return True
+        return clears.marker.exists()
+
+
+def forget_clears(paths: ServerPaths) -> None:
+    """Delete a stopped server's record of clears, and with it the access to all of its blocks.
+
+    The marker beside the record stays. The next start therefore treats the clears as lost, and serves no
+    earlier block.
+
+    Raises:
+        ServerError: A server runs, or the directory is inaccessible.
+    """
+    with lock_stopped(paths), state_errors():
+        GenerationsFile(paths.work).path.unlink(missing_ok=True)
 
 
 def _records(paths: ServerPaths) -> Iterator[Path]:

@@ -75,8 +75,8 @@ class ConnectorOptions:
         model_id: A name that is added to the keys, so that only engines with the same name share blocks. Use
             it for differences that akv cannot detect, such as a plugin's own environment variables.
         lookup_timeout: Seconds that a request may wait for its lookup.
-        io_timeout: Seconds for which a load or store may make no progress. At its exit, vLLM waits as long
-            for the last stores.
+        io_timeout: Seconds for which a load or store may make no progress. A script or a batch waits as long
+            for its last stores when it exits.
         always_load: Load every hit, even if it is short or recomputing it would be faster.
         staging_bytes: The bytes of host memory through which a worker's blocks pass. vLLM takes more if the
             buffer cannot hold 16 values. SGLang needs the buffer only for blocks that the gateway cannot

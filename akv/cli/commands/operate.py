@@ -133,13 +133,15 @@ def prune_namespaces(directory: Directory = None, yes: Yes = False, as_json: Jso
     With --peers, stop all servers and prune each of them, because a server adopts its peers' records again.
     In a cluster, run `clustercli namespace prune` instead.
     """
-    from controlplane.server.stopped_cache import forget_clears  # noqa: PLC0415 - slow import
+    from controlplane.server.stopped_cache import forget_clears, has_clears  # noqa: PLC0415 - slow import
 
     named = directory or os.environ.get(DIRECTORY_VARIABLE)
     paths = ServerPaths.inside(Path(named)) if named else default_paths()
-    if not yes:
-        confirm(f"Every namespace of the server in {paths.state} loses its blocks.", '"prune"', "prune")
-    is_pruned = forget_clears(paths)
+    is_pruned = has_clears(paths)
+    if is_pruned:
+        if not yes:
+            confirm(f"Every namespace of the server in {paths.state} loses its blocks.", '"prune"', "prune")
+        forget_clears(paths)
     if as_json:
         typer.echo(json.dumps({"directory": str(paths.state), "pruned": is_pruned}, indent=2))
     elif is_pruned:

@@ -24,7 +24,7 @@ from controlplane.server.health.encryption import check_encryption
 from controlplane.server.health.local_io import check_local_reads, check_local_writes, worker_rate
 from controlplane.server.health.snapshot import Snapshot
 from controlplane.server.peers.clears import COMMON_CLEARS
-from controlplane.server.peers.joining import PRUNE_ADVICE, REPEAT_ADVICE
+from controlplane.server.peers.joining import PRUNE_ADVICE
 
 # A check warns if a card's index has too few entries to fill the drives with blocks of this size. Engines
 # rarely store smaller blocks.
@@ -95,8 +95,8 @@ def _check_directory(paths: ServerPaths) -> Iterator[Finding]:
 
 
 def _check_clears(server: Server) -> Iterator[Finding]:
-    if server.clears.given_up is not None:
-        yield warning("clears-given-up", f"at its start, {server.clears.given_up.text}", REPEAT_ADVICE)
+    if (given_up := server.clears.given_up) is not None:
+        yield warning("clears-given-up", f"at its start, {given_up.text}", given_up.remedy)
     table = server.discovery.clears if server.discovery else None
     if table is not None and len(table.clears) >= COMMON_CLEARS:
         text = f"{len(table.clears):,} namespaces are cleared, so further clears reach the peers more slowly"

@@ -24,7 +24,7 @@ log = get_logger("peers")
 SERVED_CLUSTER_FILE = "has_served_cluster"
 _MAX_NAMED = 8
 PRUNE_ADVICE = "stop all peers, and run `akv namespace prune` on each, which empties their caches"
-REPEAT_ADVICE = (
+_REPEAT_ADVICE = (
     "the peers may hold equal blocks; to remove those, repeat the clear with `akv namespace clear`"
 )
 
@@ -50,6 +50,12 @@ class GivenUpClears:
         return (
             f"this server emptied its cards, because it had cleared {self._names} without its present peers"
         )
+
+    @property
+    def remedy(self) -> str:
+        if self.were_damaged:
+            return f"none, if you have pruned all peers; otherwise {_REPEAT_ADVICE}"
+        return _REPEAT_ADVICE
 
     @property
     def obstacle(self) -> str:
@@ -125,7 +131,7 @@ class StartingClears:
         if self._in_cluster and not self._served_cluster.exists():
             write_atomically(self._served_cluster, "", 0o600)
         if self.given_up:
-            log.warning("Clears given up", reason=self.given_up.text, fix=REPEAT_ADVICE)
+            log.warning("Clears given up", reason=self.given_up.text, fix=self.given_up.remedy)
 
     def _join(self, peers: PeerSettings) -> SavedGenerations:
         saved = self._saved
