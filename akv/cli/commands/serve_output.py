@@ -22,7 +22,6 @@ from controlplane.server.gateway import Gateway
 from controlplane.server.health.checks import check_socket
 from controlplane.server.health.encryption import check_encryption
 from controlplane.server.health.snapshot import Snapshot
-from controlplane.server.peers.joining import REPEAT_ADVICE
 from controlplane.server.peers.protocol import PEER_PORT
 
 
@@ -88,7 +87,7 @@ def _print_network(server: Server, snapshot: Snapshot) -> None:
 
 def _print_notes(server: Server) -> None:
     if server.clears.given_up:
-        print(f"Note:    {server.clears.given_up.text}; {REPEAT_ADVICE}")
+        print(f"Note:    {server.clears.given_up.text}; {server.clears.given_up.remedy}")
     if change := server.options.unconfirmed:
         print(f"Note:    This start omits a change that would discard {change.loss}. {change.advice}")
 

@@ -54,7 +54,7 @@ class GivenUpClears:
     @property
     def remedy(self) -> str:
         if self.were_damaged:
-            return f"none, if you have pruned all peers; otherwise {_REPEAT_ADVICE}"
+            return f"unless you have pruned every server, {_REPEAT_ADVICE}"
         return _REPEAT_ADVICE
 
     @property
