@@ -161,6 +161,7 @@ def test_status_names_each_mistake(short_path: Path) -> None:
         first.wait_peers({second: "card-unreachable"})
         assert f"{second.host.address}:4420" in first.akv("status")[1]
         second.stop()
+        second.host.nft("flush chain inet akv input")
 
         for name in ("akv.card", "drives.json"):
             shutil.copy(first.directory / name, second.directory)
