@@ -19,11 +19,11 @@ class FullCard(NamedTuple):
 
 # The results of `make bench WHAT=eviction` in docs/benchmarks/eviction.json, by the number of segments.
 MEASURED = {
-    256: FullCard(0.75, 1.13),
+    256: FullCard(0.75, 1.15),
     512: FullCard(0.81, 1.08),
-    1024: FullCard(0.83, 1.03),
+    1024: FullCard(0.83, 1.04),
     2048: FullCard(0.90, 1.01),
-    4900: FullCard(0.93, 1.01),
+    4900: FullCard(0.92, 1.01),
     9800: FullCard(0.96, 1.01),
 }
 LEAST_LIVE_SHARE = min(card.live_share for card in MEASURED.values())
