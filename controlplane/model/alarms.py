@@ -36,7 +36,7 @@ INCOMPATIBLE_VERSION = "incompatible-version"
 REJECTION_SECONDS = 60.0
 MAX_REJECTIONS = 32
 _DRIVE_REMEDY = (
-    "check that drive, and replace it if the fault lasts (docs/guide/storage.md#when-a-drive-fails)"
+    "check that drive, and replace it if the fault lasts (docs/guide/storage.md)"
 )
 _FULL_REMEDY = (
     "the card serves its blocks, but stores none until there is space; free space on the volume, raise the "
