@@ -35,9 +35,7 @@ INCOMPATIBLE_VERSION = "incompatible-version"
 # that repeated rejections produce one continuous alarm.
 REJECTION_SECONDS = 60.0
 MAX_REJECTIONS = 32
-_DRIVE_REMEDY = (
-    "check that drive, and replace it if the fault lasts (docs/guide/storage.md)"
-)
+_DRIVE_REMEDY = "check that drive, and replace it if the fault lasts (docs/guide/storage.md)"
 _FULL_REMEDY = (
     "the card serves its blocks, but stores none until there is space; free space on the volume, raise the "
     "quota, or restart with a lower --capacity, which empties the card"
