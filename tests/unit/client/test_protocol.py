@@ -126,7 +126,7 @@ def test_gateway_of_an_earlier_wire_version_is_named() -> None:
     # The words of the gateways that predate the first release.
     text = b"this gateway speaks version 1; the client offers 2 to 2"
     refusal = wire.Reply(wire.ERROR, wire.UNSUPPORTED, 0, 0, memoryview(text))
-    with pytest.raises(IncompatibleReleaseError, match=r"akv-client .*speaks version 1.*upgrade\.md"):
+    with pytest.raises(IncompatibleReleaseError, match=r"akv-client .*speaks version 1.*compatibility\.md"):
         tcp_handshake().receive(refusal)
 
 
