@@ -9,6 +9,8 @@ from tests.support.paths import REPO_ROOT
 
 DOCS = REPO_ROOT / "docs"
 _OPTION = re.compile(r"(?<![\w-])--[a-z][a-z-]*")
+# The first run of plain words is the subcommand. Later ones are the values of options.
+_WORDS = re.compile(r"(?<!\S)[a-z][a-z_-]*(?: [a-z][a-z_-]*)*(?!\S)")
 _COMMAND = re.compile(r"(?<![\w/.=-])(?:deploy/)?(clustercli|akv|install-awide-cluster\.sh) ([^|;&(\n]*)")
 
 
@@ -30,7 +32,7 @@ def test_commands_and_options_exist() -> None:
     assert found
     for program, arguments in found:
         if program in helps:
-            name = " ".join([program, *re.findall(r"(?<!\S)[a-z][a-z_-]*(?!\S)", arguments)])
+            name = " ".join([program, *_WORDS.findall(arguments)[:1]])
             assert name in helps
             usage = helps[program] + helps[name]
         else:
