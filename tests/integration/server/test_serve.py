@@ -86,7 +86,7 @@ def test_server_reports_its_state_and_keeps_blocks_when_a_drive_is_added(
 
         assert printed_command(server, "status")["cards"][0]["serial"] == usage["xdp_serial"]
         assert run_akv("namespace", "clear", "other", "--dir", short_path) == 0
-        assert "`akv stats`" in capsys.readouterr().out
+        assert "`akv namespace list`" in capsys.readouterr().out
         assert "other" in [entry["name"] for entry in printed_command(server, "namespace list")["namespaces"]]
 
         assert run_akv(*options) == 2
