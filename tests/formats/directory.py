@@ -21,7 +21,9 @@ from controlplane.server.drives.saved import DRIVES_FILE
 from controlplane.server.later_files import DIRECTORY_VERSION
 from controlplane.server.peers.discovery import ADDRESSES_FILE, MET_PEERS_FILE
 from controlplane.server.peers.joining import SERVED_CLUSTER_FILE
+from dataplane.engine_history import HISTORY_FILE
 from dataplane.host import HOST_UUID_FILE
+from dataplane.namespaces import NAMES_FILE
 from dataplane.saved_generations import GENERATIONS_FILE, LOCAL_CLEARS_FILE, WATERMARK_FILE, PeerGroup
 from tests.formats.recording import Format, Recording, without_prose
 from tests.support.addresses import LoopbackNet
@@ -105,7 +107,7 @@ def _record(_: Path) -> Recording:
     with mock.patch("socket.gethostname", return_value=_HOST):
         own = user_paths().state.relative_to(user_cache().parent)
     in_work = (MARKER, GENERATIONS_FILE, LOCAL_CLEARS_FILE, WATERMARK_FILE, "wear.json")
-    of_gateway = (HOST_UUID_FILE, PIN_FILE, PLAN_FILE)
+    of_gateway = (HISTORY_FILE, HOST_UUID_FILE, NAMES_FILE, PIN_FILE, PLAN_FILE)
     of_peers = (ADDRESSES_FILE, MET_PEERS_FILE, SERVED_CLUSTER_FILE)
     work = (f"{SYSTEM_PATHS.work.name}/{name}" for name in (*in_work, *of_gateway, *of_peers))
     schemas = {
