@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Annotated, Any
 
 import typer
@@ -76,13 +77,18 @@ def remove_node(
     request = cluster_pb2.RemoveNodeRequest(host=node, forget_cards=forget_cards, revoke=revoke)
     response = session.call("remove_node", request, WRITE_SECONDS)
     document = {"host": node, "forgotten_serials": list(response.forgotten_serials)}
-    session.show(document, _remove_summary)
+    session.show(document, partial(_remove_summary, forget_cards=forget_cards))
 
 
-def _remove_summary(document: dict[str, Any]) -> str:
+def _remove_summary(document: dict[str, Any], *, forget_cards: bool) -> str:
     forgotten = ", ".join(document["forgotten_serials"])
-    tail = f"; forgotten cards: {forgotten}" if forgotten else "; its cards keep their slots"
-    return f"Host {document['host']} is out of the cluster{tail}"
+    if forgotten:
+        cards = f"forgotten cards: {forgotten}"
+    elif forget_cards:
+        cards = "it has no cards left to forget"
+    else:
+        cards = "its cards keep their slots"
+    return f"Host {document['host']} is out of the cluster; {cards}"
 
 
 def get_cluster(context: typer.Context, watch: WatchFlag = False, every: WatchEvery = 2.0) -> None:

@@ -132,6 +132,9 @@ def test_remove_node_with_forget_cards(hosts: list[ClusterHost]) -> None:
     wait_until(lambda: "host-3" not in roles(hosts[0]), "its member is removed")
     wait_until(lambda: not leaving.member_file.exists(), "member.json is deleted")
 
+    repeated = run_cli("--host", hosts[0].api, "remove_node", "-n", leaving.name, "--forget-cards")
+    assert "it has no cards left to forget" in repeated.stdout
+
 
 def test_add_node_on_a_removed_host_joins_it_again(hosts: list[ClusterHost]) -> None:
     cli_json(hosts[2], "add_node", "-n", hosts[1].api)
