@@ -13,6 +13,7 @@ from bench.vllm.server import VllmServer
 from tests.support import engine_usage
 from tests.support.akv_command import processes_using
 from tests.support.engine_usage import akv_output, cache_notes, new_prompt, read_status, wait_for_note
+from tests.support.guide import follow_guide, open_terminal
 from tests.support.procs import wait_until
 from tests.support.vllm_testbed import SERVER_ENVIRONMENT
 
@@ -45,6 +46,29 @@ def test_status_explains_the_traffic_and_agrees_with_vllm(models: Path, short_pa
         f"akv: restored {restored:,} tokens, saved about .* s of prefill .an estimate., and stored .* MiB"
     )
     assert re.search(last_line, server.read_log())
+
+
+def test_guide_gets_a_hit_after_a_restart(models: Path, short_path: Path) -> None:
+    """Runs docs/guide/start.md."""
+    sections = {"guide/start.md": ["Get a hit after a restart"]}
+    replace = {
+        "localhost:8000": "$ENGINE",
+        # The tiny model's tokenizer cannot split text, so the prompt is a list of tokens.
+        "\\\"$(seq -s ' ' 300)\\\"": "[$(seq -s , 300)]",
+    }
+    varying = {r"\b[1-9]\d* \([\d.]+%\)": "SOME"}
+    with (
+        follow_guide(sections, replace=replace, varying=varying) as guide,
+        open_terminal(short_path, AKV_DIR=str(short_path)) as terminal,
+    ):
+        _, curl_line = guide.remaining[0].commands.splitlines()
+        with akv_run("before", models / "llama", short_path) as server:
+            terminal.run(f"ENGINE={server.url}")
+            guide.run(terminal)
+            server.wait_idle()
+        with akv_run("after", models / "llama", short_path) as server:
+            terminal.run(f"ENGINE={server.url}\n{curl_line}")
+            guide.poll(terminal)
 
 
 def test_restart_names_what_changed_and_prices_restores_with_the_earlier_rate(
