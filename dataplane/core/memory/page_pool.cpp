@@ -13,21 +13,24 @@
 namespace akv::memory {
 namespace {
 
-// The pool maps large ranges and never unmaps them, because a process may have only 65,530 mappings.
-constexpr std::size_t kMappingBytes = std::size_t{256} << 20U;
+constexpr std::size_t kMinMappingBytes = std::size_t{256} << 20U;
 
 void advise(Extent extent, int advice) noexcept {
   ::madvise(extent.data(), extent.size(), advice);
 }
 
-// Huge pages are enabled only during the fault. Otherwise khugepaged would later copy small pages into a
-// huge page, which the kernel may not reclaim.
-void fault_in(Extent huge_page) noexcept {
-  advise(huge_page, MADV_HUGEPAGE);
-  for (std::size_t offset = 0; offset < huge_page.size(); offset += page_size())
-    huge_page[offset] = std::byte{1};
-  advise(huge_page, MADV_NOHUGEPAGE);
-  mark_reclaimable(huge_page);
+// Faults in the first huge page of `range`. Huge pages are enabled only during the fault. Otherwise
+// khugepaged would later copy small pages into a huge page, which the kernel may not reclaim.
+//
+// Advice for a part of a mapping splits the mapping. The kernel joins the parts again only if they have the
+// same flags and the same anon_vma, which it assigns at the first write. `range` must therefore be the whole
+// mapping in the first call for that mapping.
+void fault_in(Extent range) noexcept {
+  advise(range, MADV_HUGEPAGE);
+  for (std::size_t offset = 0; offset < kHugePageBytes; offset += page_size())
+    range[offset] = std::byte{1};
+  advise(range, MADV_NOHUGEPAGE);
+  mark_reclaimable(range.first(kHugePageBytes));
 }
 
 std::int64_t signed_size(Extent extent) noexcept {
@@ -54,6 +57,15 @@ void mark_reclaimable(Extent extent) noexcept {
   const std::size_t head = reinterpret_cast<std::uintptr_t>(extent.data()) % kHugePageBytes;
   const std::size_t huge_pages = (head + extent.size() + kHugePageBytes - 1) / kHugePageBytes;
   advise({extent.data() - head, huge_pages * kHugePageBytes}, MADV_FREE);
+}
+
+// A single block that is not cold keeps grow() from reusing its huge page, so an aged pool may map up to
+// kBlocksPerHugePage times the memory that it holds. Each mapping therefore adds a fixed fraction, which
+// makes the number of mappings logarithmic in the pool's size.
+std::size_t next_mapping_bytes(std::size_t mapped_bytes) noexcept {
+  constexpr std::size_t kBlocksPerHugePage = kHugePageBytes / kBlockBytes;
+  const std::size_t huge_pages = mapped_bytes / kHugePageBytes / kBlocksPerHugePage;
+  return std::max(kMinMappingBytes, huge_pages * kHugePageBytes);
 }
 
 PagePool::~PagePool() {
@@ -90,27 +102,33 @@ bool PagePool::give_back(std::span<const Extent> extents) {
 // Faults in only huge pages that are entirely cold. A fault in any other huge page would give zeroed pages to
 // the values that the kernel has reclaimed from it, and is_resident() could no longer detect their loss.
 bool PagePool::grow() {
-  const Extent huge_page = take_cold_huge_page();
-  if (huge_page.empty()) return false;
-  fault_in(huge_page);
+  std::unique_lock lock(mutex_);
+  Extent range = cold_.take_huge_page();
+  lock.unlock();
+  if (range.empty()) range = add_mapping();
+  if (range.empty()) return false;
+  fault_in(range);
+  const Extent huge_page = range.first(kHugePageBytes);
   exclude_from_heap(signed_size(huge_page));
-  const std::lock_guard lock(mutex_);
+  lock.lock();
   ready_.add(huge_page);
+  if (range.size() > kHugePageBytes) cold_.add(range.subspan(kHugePageBytes));
   return true;
 }
 
-Extent PagePool::take_cold_huge_page() {
-  const std::lock_guard lock(mutex_);
-  if (const Extent huge_page = cold_.take_huge_page(); !huge_page.empty()) return huge_page;
+// Without MAP_NORESERVE, the kernel would refuse a mapping that is larger than the host's memory.
+Extent PagePool::add_mapping() {
   try {
-    mappings_.push_back(map_for_huge_pages(kMappingBytes, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0));
+    const std::size_t bytes = next_mapping_bytes(mapped_bytes_);
+    mappings_.push_back(map_for_huge_pages(bytes, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0));
   } catch (const std::system_error&) {
     return {};
   }
-  advise(mappings_.back(), MADV_DONTDUMP);
-  advise(mappings_.back(), MADV_DONTFORK);
-  cold_.add(mappings_.back());
-  return cold_.take_huge_page();
+  const Extent mapping = mappings_.back();
+  mapped_bytes_ += mapping.size();
+  advise(mapping, MADV_DONTDUMP);
+  advise(mapping, MADV_DONTFORK);
+  return mapping;
 }
 
 bool PagePool::shrink() {

@@ -24,6 +24,10 @@ inline constexpr std::size_t kBlockBytes = std::size_t{64} << 10U;
 // contents until then, and read as zeros afterwards. A write cancels the permission, so call this after each.
 void mark_reclaimable(Extent extent) noexcept;
 
+// Returns the size of the next mapping of a pool that has mapped `mapped_bytes`. The sizes grow, because a
+// process may have only 65,530 mappings by default (vm.max_map_count).
+[[nodiscard]] std::size_t next_mapping_bytes(std::size_t mapped_bytes) noexcept;
+
 // Every block of the pool's mappings is in one of three states: used by a value, ready (faulted in and
 // free), or cold (free and without pages). Only grow() causes page faults. Thread-safe, but only one thread
 // may call grow() and shrink().
@@ -48,10 +52,14 @@ class PagePool {
   [[nodiscard]] std::uint64_t ready_bytes() const;
 
  private:
-  [[nodiscard]] Extent take_cold_huge_page();
+  // Returns a new mapping, or an empty extent if the process may map no more memory.
+  [[nodiscard]] Extent add_mapping();
+
+  // Only grow() uses these two, so they need no lock.
+  std::vector<Extent> mappings_;
+  std::size_t mapped_bytes_{0};
 
   mutable std::mutex mutex_;
-  std::vector<Extent> mappings_;
   ExtentSet ready_;
   ExtentSet cold_;
   std::atomic<std::uint64_t> used_bytes_{0};

@@ -2,7 +2,9 @@
 #include "memory/tier.hpp"
 
 #include <gtest/gtest.h>
+#include <sys/prctl.h>
 
+#include <algorithm>
 #include <chrono>
 #include <random>
 #include <thread>
@@ -167,6 +169,70 @@ TEST_F(MemoryTier, ConcurrentReadersNeverGetWrongBytes) {
     reclaim_all_pages();
     tier.set_capacity(kCapacity);
   }
+}
+
+// The parameter tells whether the process may use huge pages.
+class PagePoolMappings : public testing::TestWithParam<bool> {
+ protected:
+  static constexpr std::size_t kHeldBytes = 272 * kMebibyte;  // more than the first mapping
+
+  void SetUp() override { ::prctl(PR_SET_THP_DISABLE, GetParam() ? 0UL : 1UL, 0UL, 0UL, 0UL); }
+  void TearDown() override { ::prctl(PR_SET_THP_DISABLE, 0UL, 0UL, 0UL, 0UL); }
+
+  void fill() {
+    while (pool.used_bytes() < kHeldBytes) {
+      const std::size_t bytes = (1 + random() % 48) * kBlockBytes;
+      while (pool.ready_bytes() < bytes)
+        ASSERT_TRUE(pool.grow());
+      values.push_back(pool.take(bytes));
+    }
+  }
+  // Frees values all over the pool, of which the kernel has reclaimed half, and shrinks the pool.
+  void lose_values() {
+    std::ranges::shuffle(values, random);
+    for (int i = 0; i < 10; ++i) {
+      if (i % 2 == 0) std::ranges::for_each(values.back(), reclaim);
+      pool.give_back(values.back());
+      values.pop_back();
+    }
+    while (pool.shrink()) {
+    }
+  }
+  static double mappings_per_gibibyte() {
+    const std::vector<Extent> mappings = tier_mappings();
+    std::size_t bytes = 0;
+    for (const Extent mapping : mappings)
+      bytes += mapping.size();
+    return static_cast<double>(mappings.size() << 30U) / static_cast<double>(bytes);
+  }
+
+  PagePool pool;
+  std::vector<std::vector<Extent>> values;
+  std::minstd_rand random{1};
+};
+
+TEST_P(PagePoolMappings, AreNotSplitByGrowthReclaimOrShrinking) {
+  fill();
+  ASSERT_LE(mappings_per_gibibyte(), 4);
+  for (int cycle = 0; cycle < 25; ++cycle) {
+    lose_values();
+    fill();
+  }
+  EXPECT_LE(mappings_per_gibibyte(), 4);
+}
+
+INSTANTIATE_TEST_SUITE_P(HugePages, PagePoolMappings, testing::Bool());
+
+// In the worst case, each block of the tier lies in a huge page of its own.
+TEST(PagePool, MapsFewRangesForTwoTebibytesOfScatteredBlocks) {
+  constexpr std::size_t kBlocks = (std::size_t{2} << 40U) / kBlockBytes;
+  int mappings = 0;
+  for (std::size_t mapped = 0; mapped < kBlocks * kHugePageBytes; ++mappings) {
+    const std::size_t bytes = next_mapping_bytes(mapped);
+    ASSERT_EQ(bytes % kHugePageBytes, 0U);
+    mapped += bytes;
+  }
+  EXPECT_LT(mappings, 400);
 }
 
 // A value in many pieces needs many system calls, so the pieces must not shrink as the tier ages.
