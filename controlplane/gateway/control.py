@@ -92,7 +92,7 @@ class ControlLoop:
         self.state = state
         self.dataplane = dataplane
         self.plan: GatewayPlan | None = None
-        self.status = StatusWriter(Path(config.status_file), dataplane, self._build_status, self._on_status)
+        self.status = StatusWriter(Path(config.status_file), dataplane, self.build_status, self._on_status)
         self.pusher = PlanPusher(dataplane, Backoff(0.1, 5.0), config.accept_cluster_uuid, self.status.touch)
         self.resolver = CardResolver(self._publish)
         self.saved_plan = SavedPlan(Path(config.state_dir))
@@ -135,13 +135,14 @@ class ControlLoop:
         self.status.touch()
 
     def _on_status(self, response: dataplane_pb2.GetStatusResponse | DataplaneError) -> None:
+        self.watchdog.feed("status writer", IDLE_SECONDS + CALL_SECONDS + STALL_SECONDS)
         self.pusher.on_status(response)
         if not isinstance(response, DataplaneError):
             self.resolver.set_connected(card.serial for card in response.cards if card.state == "live")
             self._source.on_status(response)
 
-    def _build_status(self, dataplane: dataplane_pb2.GetStatusResponse | None) -> GatewayStatus:
-        self.watchdog.feed("status writer", IDLE_SECONDS + CALL_SECONDS + STALL_SECONDS)
+    def build_status(self, dataplane: dataplane_pb2.GetStatusResponse | None) -> GatewayStatus:
+        """Combine the loop's state with the dataplane's status, which is None if it did not answer."""
         return GatewayStatus(
             plan=self.plan,
             cluster=self._source.cluster_status(),

@@ -61,7 +61,6 @@ class StatusWriter:
 
     Attributes:
         text: The latest status as Prometheus text.
-        has_shown_plan: True once `text` has described a plan that the dataplane serves.
     """
 
     def __init__(
@@ -75,7 +74,6 @@ class StatusWriter:
         self._changed = asyncio.Event()
         self._write_error: str | None = None
         self.text = ""
-        self.has_shown_plan = False
 
     def touch(self) -> None:
         """Request an early rewrite."""
@@ -92,9 +90,7 @@ class StatusWriter:
                 self._interval = PollInterval()
 
     async def _write(self, response: dataplane_pb2.GetStatusResponse | None) -> None:
-        status = self._build_status(response)
-        self.text = render(status)
-        self.has_shown_plan |= status.plan is not None and status.plan_in_sync
+        self.text = render(self._build_status(response))
         try:
             await asyncio.to_thread(write_atomically, self._path, self.text, 0o644, durable=False)
         except OSError as error:

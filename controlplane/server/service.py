@@ -187,9 +187,9 @@ async def _wait_started(server: Server) -> Snapshot:
     deadline = Deadline(_START_SECONDS)
     next_progress = Deadline(_PROGRESS_SECONDS)
     while True:
-        # Ask before the metrics are published, so that the first scrape after startup includes the cards.
+        # Ask before the metrics are published, so that the first scrape after startup includes the plan.
         loop = server.gateway.control.loop if server.gateway else None
-        has_plan = loop is not None and loop.status.has_shown_plan
+        has_plan = loop is not None and loop.pusher.in_sync
         snapshot = await publish_state(server)
         problems = _problems(server, snapshot, has_plan=has_plan)
         states = zip(server.cards, snapshot.cards, strict=True)

@@ -92,7 +92,8 @@ async def _observe_gateway(gateway: Gateway | None) -> GatewayState | None:
     status, dataplane_is_live, control_is_live = await asyncio.gather(
         gateway.status(), gateway.dataplane.is_live(), gateway.control.is_live()
     )
-    metrics = gateway.control.loop.status.text if gateway.control.loop else ""
+    # The status file may be seconds older than `status`, and would then contradict the server's own metrics.
+    metrics = gateway.control.loop.build_status(status) if gateway.control.loop else None
     answers = {
         gateway.dataplane: dataplane_is_live and status is not None,
         gateway.control: control_is_live,

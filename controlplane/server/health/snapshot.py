@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from akv.v1 import cache_pb2, dataplane_pb2
+from controlplane.gateway.metrics import GatewayStatus
 from controlplane.health.card_metrics import CardCollector
 from controlplane.model.alarms import Alarm
 from controlplane.server.card import DriveState
@@ -36,13 +37,13 @@ class GatewayState:
     Attributes:
         problems: The reason for each process that is not serving, by the process's name.
         cards: The gateway's connections to its cards. Empty if the dataplane does not answer.
-        metrics: The gateway's metrics as Prometheus text. Empty unless the control loop runs.
+        metrics: The source of the gateway's metrics. None unless the control loop runs.
         memory_tier: None if the dataplane does not answer.
     """
 
     problems: Mapping[str, str] = field(default_factory=dict)
     cards: Sequence[dataplane_pb2.CardStatus] = ()
-    metrics: str = ""
+    metrics: GatewayStatus | None = None
     memory_tier: cache_pb2.MemoryTier | None = None
 
 

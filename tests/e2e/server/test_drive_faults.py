@@ -173,10 +173,15 @@ def test_late_and_pulled_drives_cost_no_blocks(rig: Rig) -> None:
             new_name = spare.enter_context(loop_device(rig.images[2]))
             assert rig.wait_serving(4) == serial
             wait_all_hit(client, blocks)
-        checks = rig.session.call("doctor_host", pb.CheckHostRequest()).checks
         [card] = rig.session.call("cards", pb.ListCardsRequest()).cards
         assert card.places[0].drives[str(new_name)] == "in-use"
-        assert [check.text.partition(",")[0] for check in checks if check.name == "local-reads"] == ["on"]
+
+        def local_reads() -> list[str]:
+            checks = rig.session.call("doctor_host", pb.CheckHostRequest()).checks
+            return [check.text.partition(",")[0] for check in checks if check.name == "local-reads"]
+
+        # The check is absent until the card has passed its drives to the gateway.
+        assert wait_until(local_reads, "the state of local reads") == ["on"]
 
 
 def test_slow_drive_raises_an_alarm_and_costs_no_block(rig: Rig) -> None:

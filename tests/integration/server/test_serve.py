@@ -37,6 +37,11 @@ def printed_command(server: Program, name: str) -> Any:
     return json.loads(output.getvalue())
 
 
+def scrape(server: Program) -> str:
+    with urlopen(server.wait_line("Metrics:", after=START).split()[1], timeout=60) as response:
+        return str(response.read().decode())
+
+
 def test_server_reports_its_state_and_keeps_blocks_when_a_drive_is_added(
     short_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -44,6 +49,7 @@ def test_server_reports_its_state_and_keeps_blocks_when_a_drive_is_added(
     paths = ServerPaths(short_path, short_path)
     with start_akv(*options) as server:
         server.wait_line("Ready", START_TIMEOUT, after=START)
+        assert "xkv_gateway_storage_groups_active 1" in scrape(server)
         assert f"run --dir {short_path} vllm serve MODEL" in server.wait_line("vllm serve", after=START)
         assert "starts empty" in server.wait_line("Card:", after=START)
         # A container mounts this directory.
@@ -73,12 +79,13 @@ def test_server_reports_its_state_and_keeps_blocks_when_a_drive_is_added(
             "a healthy status",
             START_TIMEOUT,
         )
+        # The card passes its drives to the gateway only after the connection is in service.
+        wait_until(
+            lambda: "xkv_gateway_storage_group_local_reads{" in scrape(server), "the state of local reads"
+        )
+        assert "xkv_gateway_storage_group_local_skipped_small_total{" in scrape(server)
         checks = {check["name"]: check for check in printed_command(server, "status")["checks"]}
         assert checks["gateway-speed"]["result"] == "ok"
-        with urlopen(server.wait_line("Metrics:", after=START).split()[1], timeout=60) as metrics:
-            exported = metrics.read().decode()
-        assert "xkv_gateway_storage_group_local_skipped_small_total{" in exported
-        assert "xkv_gateway_storage_group_local_reads{" in exported
         [card] = json.loads((short_path / "drives.json").read_text())["cards"]
         if card["drives"][0]["direct"]:
             assert checks["local-reads"]["text"].startswith("on")
