@@ -28,10 +28,11 @@ spec:
         env:
           - {name: USER, value: vllm}
           - {name: PYTHONPATH, value: /opt/akv/python}
-          # KServe's command cannot be changed, so akv's flag is passed here. A shell evaluates the value, so
-          # the JSON needs single quotes.
+          # KServe's command cannot be changed, so akv's flags are passed here. A shell evaluates the value,
+          # so the JSON needs single quotes.
           - name: VLLM_ADDITIONAL_ARGS
             value: >-
+              --shutdown-timeout 20
               --kv-transfer-config
               '{"kv_connector": "OffloadingConnector", "kv_connector_module_path": "akv_client.vllm", "kv_role": "kv_both"}'
         resources:

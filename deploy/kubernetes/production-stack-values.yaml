@@ -17,8 +17,10 @@ servingEngineSpec:
       requestGPU: 1
       vllmConfig:
         enablePrefixCaching: true
-        # The production-stack chart's command cannot be changed, so pass the flag that akv-run would add.
+        # The production-stack chart's command cannot be changed, so pass the flags that akv-run would add.
         extraArgs:
+          - --shutdown-timeout
+          - "20"
           - --kv-transfer-config
           - '{"kv_connector": "OffloadingConnector", "kv_connector_module_path": "akv_client.vllm", "kv_role": "kv_both"}'
       env:

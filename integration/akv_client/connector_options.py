@@ -20,6 +20,8 @@ DEFAULT_CHECKPOINT_INTERVAL = 1024
 """Tokens between periodic checkpoints, before rounding up to whole chunks."""
 VLLM_STAGING_BYTES = 512 << 20
 """The default of `staging_bytes` in each of vLLM's workers."""
+STOP_SECONDS = 20
+"""The longest that vLLM waits for its last stores when it stops. Kubernetes by default kills after 30 s."""
 
 _SECRET_BYTES = 32
 _MAX_SECRET_FILE_CHARACTERS = 4096
@@ -75,8 +77,7 @@ class ConnectorOptions:
         model_id: A name that is added to the keys, so that only engines with the same name share blocks. Use
             it for differences that akv cannot detect, such as a plugin's own environment variables.
         lookup_timeout: Seconds that a request may wait for its lookup.
-        io_timeout: Seconds for which a load or store may make no progress. A script or a batch waits as long
-            for its last stores when it exits.
+        io_timeout: Seconds for which a load or store may make no progress.
         always_load: Load every hit, even if it is short or recomputing it would be faster.
         staging_bytes: The bytes of host memory through which a worker's blocks pass. vLLM takes more if the
             buffer cannot hold 16 values. SGLang needs the buffer only for blocks that the gateway cannot

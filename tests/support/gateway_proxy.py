@@ -1,12 +1,15 @@
-"""A Unix-socket proxy that corrupts or drops the replies of a real gateway."""
+"""A Unix-socket proxy that delays, corrupts or drops the replies of a real gateway."""
 
 from __future__ import annotations
 
 import contextlib
 import os
 import socket
+import tempfile
 import threading
+import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Self
 
@@ -44,16 +47,28 @@ def _signals_of_a_dead_gateway(fence: int) -> list[int]:
     return [os.eventfd(1), release_socket.detach(), os.dup(fence)]
 
 
+def _send_at(due: float, destination: socket.socket, frame: bytes, fds: list[int]) -> None:
+    time.sleep(max(0.0, due - time.monotonic()))
+    with contextlib.suppress(OSError):
+        destination.sendall(frame[socket.send_fds(destination, [frame], fds) :])
+    for fd in fds:
+        os.close(fd)
+
+
 class GatewayProxy:
     """Forwards frames and descriptors between clients of `path` and the gateway.
+
+    Args:
+        delay: Seconds by which each reply is late. The delays of concurrent requests overlap.
 
     Attributes:
         rewrites: By request opcode, a function that is applied to the next such reply only.
         transcript: The opcode and bytes of every frame so far, in both directions.
     """
 
-    def __init__(self, path: Path, gateway: Path) -> None:
+    def __init__(self, path: Path, gateway: Path, delay: float = 0.0) -> None:
         self.path = path
+        self._delay = delay
         self.rewrites: dict[int, Callable[[bytes], bytes]] = {}
         self._fence: int | None = None
         self.transcript: list[tuple[int, bytes]] = []
@@ -103,7 +118,7 @@ class GatewayProxy:
             replies.join()
 
     def _forward(self, source: socket.socket, destination: socket.socket) -> None:
-        with contextlib.suppress(OSError):
+        with contextlib.suppress(OSError), ThreadPoolExecutor(1) as sender:
             while True:
                 opcode, frame, fds = read_frame(source)
                 self.transcript.append((opcode, frame))
@@ -112,10 +127,18 @@ class GatewayProxy:
                     for fd in fds[-3:]:
                         os.close(fd)
                     fds[-3:] = _signals_of_a_dead_gateway(self._fence)
-                try:
-                    destination.sendall(frame[socket.send_fds(destination, [frame], fds) :])
-                finally:
-                    for fd in fds:
-                        os.close(fd)
+                delay = self._delay if opcode & wire.REPLY else 0.0
+                sender.submit(_send_at, time.monotonic() + delay, destination, frame, fds)
         with contextlib.suppress(OSError):
             destination.shutdown(socket.SHUT_RDWR)
+
+
+@contextlib.contextmanager
+def slow_gateway(directory: Path) -> Iterator[dict[str, object]]:
+    """Yield the options of a connector to which the gateway in `directory` answers 0.25 s late."""
+    with (
+        tempfile.TemporaryDirectory(prefix="akv-test-") as folder,
+        GatewayProxy(Path(folder, "slow.sock"), directory / "gateway.sock", delay=0.25) as proxy,
+    ):
+        # The default `lookup_timeout` would leave a busy machine little time beyond the delay.
+        yield {"socket": str(proxy.path), "lookup_timeout": 10}

@@ -10,7 +10,7 @@ from dataclasses import dataclass, fields
 from typing import Any
 
 from akv_client.compat.flags import Flag, find_flag, parse_flags
-from akv_client.connector_options import ConnectorOptions, OffloadOptions, parse_options
+from akv_client.connector_options import STOP_SECONDS, ConnectorOptions, OffloadOptions, parse_options
 from akv_client.sglang.refusals import REFUSED_SETTINGS, REFUSED_WRITE_POLICY, WRITE_POLICY_FIX
 from akv_client.vllm.transfer_config import add_connector
 
@@ -90,6 +90,9 @@ VLLM = Engine(
     subcommands=("serve", "run-batch"),
     modules=("vllm.entrypoints.openai.api_server", "vllm.entrypoints.cli.main", "dynamo.vllm"),
     check_options=parse_options,
+    # Without a timeout, vLLM kills its engine's process as soon as it stops, and so loses the last stores.
+    # With one, that process exits when its requests and stores have finished.
+    defaults=(("--shutdown-timeout", str(STOP_SECONDS)),),
     conflicts=(
         Conflict("--prefix-caching-hash-algo", "use sha256, whose hashes do not collide", value="xxhash.*"),
         Conflict("--distributed-executor-backend", "use mp or ray", value="external_launcher"),
@@ -181,7 +184,7 @@ def attach(
     config: Mapping[str, Any] | None = None,
     version: str = "",
 ) -> list[str]:
-    """Add akv's flags to an engine's command, unless the command already specifies akv's connector.
+    """Add akv's flags to an engine's command, except for those that the command already has.
 
     Args:
         command: The program and its arguments.

@@ -189,7 +189,9 @@ def _describe_changes(command: Sequence[str], attached: Sequence[str]) -> str | 
         return f"the script uses the cache if it passes this to vLLM's LLM: {LLM_ARGUMENT}"
     # Show only akv's flags, because the user's flags may contain an API key.
     if attached[: len(command)] != list(command):
-        return f"combining the connectors as {shlex.join(attached[-2:])}"
+        new_words = set(attached) - set(command)
+        defaults = [word for default in VLLM.defaults if default[0] in new_words for word in default]
+        return f"combining the connectors, and adding {shlex.join([*defaults, *attached[-2:]])}"
     added = attached[len(command) :]
     return f"adding {shlex.join(added)}" if added else None
 

@@ -13,7 +13,7 @@ from vllm.distributed import get_tp_group
 from vllm.logger import init_logger
 from vllm.v1.kv_cache_interface import KVCacheConfig
 
-from akv_client.connector_options import OffloadOptions
+from akv_client.connector_options import STOP_SECONDS, OffloadOptions
 from akv_client.identity.keys import fingerprint
 from akv_client.identity.survey import survey_worker
 from akv_client.transfer.block_store import BlockStore
@@ -41,8 +41,9 @@ from akv_client.vllm.weights.monitor import WeightMonitor
 logger = init_logger("vllm.akv")
 
 
-def _wait_for_stores(stores: Mapping[int, Store], timeout: float) -> None:
-    wait([store.result for store in list(stores.values())], timeout)
+def _wait_for_stores(stores: Mapping[int, Store]) -> None:
+    # Only slow stores reach this deadline. A store that makes no progress fails after `io_timeout`.
+    wait([store.result for store in list(stores.values())], STOP_SECONDS)
 
 
 class AkvWorker:
@@ -111,7 +112,7 @@ class AkvWorker:
         self._stores: dict[int, Store] = {}
         # When a script ends, Python stops the copiers' executors before `atexit` lets vLLM call `shutdown`.
         # Only this hook runs earlier.
-        threading._register_atexit(_wait_for_stores, self._stores, store.options.io_timeout)  # type: ignore[attr-defined]
+        threading._register_atexit(_wait_for_stores, self._stores)  # type: ignore[attr-defined]
         self._copying: set[int] = set()  # The jobs that have yet to appear in `WorkerReport.copied`.
         self._broadcasts: dict[int, Fence] = {}  # By job number, the end of a load's queued broadcasts.
         self._invalid_blocks: set[int] = set()
@@ -255,8 +256,11 @@ class AkvWorker:
         wait([store.copied for store in self._stores.values()])
 
     def shutdown(self) -> None:
-        """Wait up to `io_timeout` for pending stores, then cancel all jobs and stop the copier threads."""
-        _wait_for_stores(self._stores, self._store.options.io_timeout)
+        """Wait up to `STOP_SECONDS` for pending stores, then cancel all jobs and stop the copier threads."""
+        _wait_for_stores(self._stores)
+        results = [store.result for store in self._stores.values()]
+        if lost := sum(not (result.done() and result.result()) for result in results):
+            logger.warning("akv: this worker stopped without completing %d stores; run akv status", lost)
         self.release_device()
         self._to_device.close()
         self._to_host.close()

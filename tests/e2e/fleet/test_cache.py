@@ -50,8 +50,9 @@ def test_shard_gets_the_client_the_options_and_a_supported_release(node: FleetNo
     assert (applied.returncode, applied.stderr) == (0, "")
     wait_until(report.exists, "the engine starts", SECONDS)
     seen = json.loads(report.read_text())
-    program, _, _, flag, config = seen["argv"]
+    program, *_, flag, config = seen["argv"]
     assert SUPPORTED in program
+    assert "--shutdown-timeout" in seen["argv"]
     assert flag == "--kv-transfer-config"
     assert json.loads(config)["kv_connector_extra_config"] == {"namespace": "7"}
     assert Path(seen["client"]).is_relative_to(node.folder / "engines/.client")

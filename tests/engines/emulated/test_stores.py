@@ -17,6 +17,7 @@ small_devices = pytest.mark.parametrize(
 )
 PATIENT = "tests.support.emulated_hooks:let_slow_machines_keep_up"
 STORED = 512
+LOST_STORES = "stopped without completing"
 FLAGS = {"max_model_len": 640, "max_num_batched_tokens": 256}
 SMALL_BUFFERS = {"chunk_tokens": 1, "staging_bytes": 1}  # Most of a prompt has to wait on the device.
 
@@ -79,6 +80,32 @@ def test_engine_takes_its_blocks_back_from_a_slow_card(
         replies = engine.serve([testbed.tokens(STORED + 1) for _ in range(8)], 40)
         assert [len(reply.token_ids) for reply in replies] == [40] * 8
         assert engine.stats().metrics["akv_store_dropped_blocks"] > 0
+
+
+def test_stopping_worker_finishes_stores_that_outlast_the_io_timeout(testbed: EmulatedTestbed) -> None:
+    """Ctrl-C, or the end of a script, stops a worker without further steps."""
+    options = SMALL_BUFFERS | {"io_timeout": 2}  # Less than all stores need, but much more than one needs.
+    engine = testbed.engine(LAYOUTS["dense"], options=options, flags=FLAGS)
+    prompt = testbed.tokens(STORED + 1)
+    with testbed.card_fault("store delay ms=100"):
+        engine.serve([prompt], 2)
+        engine.shutdown()
+    assert LOST_STORES not in testbed.read_log(engine)
+    successor = testbed.engine(LAYOUTS["dense"], options=SMALL_BUFFERS, flags=FLAGS)
+    assert successor.complete(prompt).external_tokens == STORED
+
+
+def test_stopping_worker_reports_the_stores_that_a_hung_gateway_loses(testbed: EmulatedTestbed) -> None:
+    engine = testbed.engine(LAYOUTS["dense"], options=SMALL_BUFFERS | {"io_timeout": 1}, flags=FLAGS)
+    dataplane = testbed.cluster.gateway.dataplane
+    with testbed.card_fault("store delay ms=250"):
+        engine.serve([testbed.tokens(STORED + 1)], 2)
+        dataplane.suspend()
+        try:
+            engine.shutdown()
+        finally:
+            dataplane.resume()
+    assert LOST_STORES in testbed.read_log(engine)
 
 
 @pytest.mark.parametrize("layout", [pytest.param("dense", marks=pytest.mark.gate), "recurrent"])

@@ -9,8 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from bench.vllm.server import CPU_ENVIRONMENT, ENGINE_PYTHON, VllmProcess
+from bench.vllm.server import CPU_ENVIRONMENT, ENGINE_PYTHON, VllmProcess, connector_config
 from tests.support.akv_command import processes_using
+from tests.support.gateway_proxy import slow_gateway
 from tests.support.procs import Program, python_module, wait_until
 
 START_TIMEOUT = 900
@@ -44,10 +45,13 @@ def test_batch_warms_a_cache_that_another_machine_serves(models: Path, short_pat
     variables = CPU_ENVIRONMENT | {"XDG_CACHE_HOME": str(short_path / "cache")}
 
     files = ("-i", short_path / "prompts.jsonl", "-o", short_path / "replies.jsonl")
-    warm = ("run", "--dir", source, "--capacity=128M", "-o", "hash_timeout=600")
-    command = python_module("akv.cli", *warm, vllm, "run-batch", *files, "--model", models / "llama", *flags)
-    with Program(command, env=os.environ | variables) as batch:
-        assert batch.wait_exit(START_TIMEOUT) == 0, batch.tail()
+    warm = ("run", "--dir", source, "--capacity=128M")
+    run_batch = (vllm, "run-batch", *files, "--model", models / "llama", *flags)
+    with slow_gateway(source) as slow:
+        connector = json.dumps(connector_config(hash_timeout=600, **slow))
+        command = python_module("akv.cli", *warm, *run_batch, "--kv-transfer-config", connector)
+        with Program(command, env=os.environ | variables) as batch:
+            assert batch.wait_exit(START_TIMEOUT) == 0, batch.tail()
     copy = ("flock", source / "serve.lock", "cp", source / "akv.card", drive)
     subprocess.run(copy, check=True, timeout=START_TIMEOUT)
     shutil.rmtree(source)

@@ -9,10 +9,11 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from bench.vllm.server import VllmServer
+from bench.vllm.server import VllmServer, connector_config
 from tests.support import engine_usage
 from tests.support.akv_command import processes_using
 from tests.support.engine_usage import akv_output, cache_notes, new_prompt, read_status, wait_for_note
+from tests.support.gateway_proxy import slow_gateway
 from tests.support.guide import follow_guide, open_terminal
 from tests.support.procs import wait_until
 from tests.support.vllm_testbed import SERVER_ENVIRONMENT
@@ -49,7 +50,7 @@ def test_status_explains_the_traffic_and_agrees_with_vllm(models: Path, short_pa
 
 
 def test_guide_gets_a_hit_after_a_restart(models: Path, short_path: Path) -> None:
-    """Runs docs/guide/start.md."""
+    """Runs docs/guide/start.md. The first engine gets SIGTERM while it is still storing the prompt."""
     sections = {"guide/start.md": ["Get a hit after a restart"]}
     replace = {
         "localhost:8000": "$ENGINE",
@@ -62,10 +63,14 @@ def test_guide_gets_a_hit_after_a_restart(models: Path, short_path: Path) -> Non
         open_terminal(short_path, AKV_DIR=str(short_path)) as terminal,
     ):
         _, curl_line = guide.remaining[0].commands.splitlines()
-        with akv_run("before", models / "llama", short_path) as server:
+        with (
+            slow_gateway(short_path) as slow,
+            akv_run(
+                "before", models / "llama", short_path, kv_transfer_config=connector_config(**slow)
+            ) as server,
+        ):
             terminal.run(f"ENGINE={server.url}")
             guide.run(terminal)
-            server.wait_idle()
         with akv_run("after", models / "llama", short_path) as server:
             terminal.run(f"ENGINE={server.url}\n{curl_line}")
             guide.poll(terminal)

@@ -52,7 +52,7 @@ def test_akv_run_becomes_the_engine(tmp_path: Path) -> None:
         assert engine.wait_exit() == 7
 
     *passed, _flag, config = report["arguments"]
-    assert passed == arguments
+    assert passed == [*arguments, "--shutdown-timeout", "20"]
     assert json.loads(config)["kv_connector_extra_config"] == {"namespace": "chat"}
     assert report["socket"] == f"{tmp_path}/gateway.sock"
     assert Path(report["client"]).is_relative_to(tmp_path / "cache/akv/client")
@@ -75,7 +75,8 @@ def test_other_connector_is_combined_if_the_release_can(launcher: Path, tmp_path
         )
     assert "cannot run the CPU tier beside akv" in results["0.32.0"].stderr
     *passed, _flag, combined = json.loads(results["0.33.0"].stdout)["arguments"]
-    assert passed == ["serve", "M", "--config", str(config)]
+    assert passed == ["serve", "M", "--config", str(config), "--shutdown-timeout", "20"]
+    assert "adding --shutdown-timeout 20 --kv-transfer-config" in results["0.33.0"].stderr
     assert len(json.loads(combined)["kv_connector_extra_config"]["connectors"]) == 3
 
 

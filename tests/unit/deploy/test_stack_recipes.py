@@ -51,7 +51,7 @@ def test_containers_have_memory_limits(stack: str) -> None:
         assert container["resources"]["limits"]["memory"]
 
 
-def test_supported_vllm_gets_the_launchers_flag(stack: str, tmp_path: Path) -> None:
+def test_supported_vllm_gets_the_launchers_flags(stack: str, tmp_path: Path) -> None:
     [engine] = PODS[stack]()["containers"]
     assert is_accepted("vLLM", vllm_release(engine))
     command = started_command(engine, tmp_path)
@@ -60,6 +60,7 @@ def test_supported_vllm_gets_the_launchers_flag(stack: str, tmp_path: Path) -> N
         command = attach(command[1:], {}, version=vllm_release(engine))
     else:
         assert variables(engine)["PYTHONPATH"] == CLIENT_FOLDER
+    assert attach(command, {}) == command
     *_, flag, expected = attach(["vllm", "serve"], {})
     config = json.loads(command[command.index(flag) + 1])
     assert {"kv_connector_extra_config": {}} | config == json.loads(expected)

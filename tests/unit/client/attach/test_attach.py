@@ -74,7 +74,7 @@ def test_options_get_the_connectors_types() -> None:
         "io_timeout=0.5",
         "checkpoint_interval=4096",
     )
-    flag, config = added("vllm serve M", *options)
+    *_, flag, config = added("vllm serve M", *options)
     assert flag == "--kv-transfer-config"
     assert json.loads(config)["kv_connector_extra_config"] == {
         "namespace": "2024",
@@ -161,6 +161,22 @@ def test_config_file_counts_like_flags(tmp_path: Path) -> None:
 def test_users_page_size_is_kept() -> None:
     assert "--page-size" in added("sglang serve M")
     assert "--page-size" not in added("sglang serve M --page-size 128")
+
+
+def test_vllm_gets_time_for_its_last_stores() -> None:
+    timeout = ["--shutdown-timeout", "20"]
+    *defaults, flag, config = added("vllm serve M")
+    assert defaults == timeout
+    assert added("vllm run-batch -i in.jsonl")[:2] == timeout
+    assert added(shlex.join(["vllm", "serve", "M", flag, config])) == timeout
+
+
+@pytest.mark.parametrize("seconds", [0, 90])
+def test_users_shutdown_timeout_is_kept(seconds: int) -> None:
+    connector = added("vllm serve M")[-2:]
+    assert added(f"vllm serve M --shutdown-timeout {seconds}") == connector
+    assert added(f"vllm serve M --shutdown_timeout={seconds}") == connector
+    assert added("vllm serve M", config={"shutdown-timeout": seconds}) == connector
 
 
 def test_flag_that_names_akv_is_kept() -> None:

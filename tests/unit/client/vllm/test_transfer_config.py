@@ -11,6 +11,7 @@ from akv_client.attach.engines import AttachError, attach
 
 SERVE = ["vllm", "serve", "M"]
 EXTRA = "kv_connector_extra_config"
+TIMEOUT = ["--shutdown-timeout", "20"]
 AKV = json.loads(attach(SERVE, {})[-1])
 NIXL = {"kv_connector": "NixlConnector", "kv_role": "kv_producer"}
 BYTES = {"cpu_bytes_to_use": 3 << 29}
@@ -38,7 +39,7 @@ def wrapped(*children: object) -> dict[str, Any]:
 def combine(flags: str, version: str = "") -> Any:
     """Return the new `--kv-transfer-config`, and require that only unrelated flags are left beside it."""
     attached = attach([*SERVE, *shlex.split(flags), "--port", "1"], {}, version=version)
-    assert attached[:-1] == [*SERVE, "--port", "1", "--kv-transfer-config"]
+    assert attached[:-1] == [*SERVE, "--port", "1", *TIMEOUT, "--kv-transfer-config"]
     assert attach(attached, {}, version=version) == attached
     return json.loads(attached[-1])
 
@@ -109,7 +110,7 @@ def test_cpu_tier_stores_replies_if_akv_does_unless_it_has_its_own_setting() -> 
 def test_flags_of_a_config_file_are_overridden(nixl: object) -> None:
     config = {"kv_transfer_config": nixl, "kv-offloading-size": 1.5}
     attached = attach(SERVE, {}, config)
-    assert attached[:-1] == [*SERVE, "--kv-offloading-size", "None", "--kv-transfer-config"]
+    assert attached[:-1] == [*SERVE, *TIMEOUT, "--kv-offloading-size", "None", "--kv-transfer-config"]
     assert json.loads(attached[-1]) == wrapped(NIXL, TIER, AKV)
     assert attach(attached, {}, config) == attached
 
