@@ -19,7 +19,6 @@ option(AKV_TESTS "Build the native tests" OFF)
 option(AKV_FUZZ "Build the fuzz targets (requires Clang)" OFF)
 option(AKV_WERROR "Treat the compiler's warnings as errors" ${compiler_is_tested})
 set(AKV_SANITIZE "" CACHE STRING "Sanitizers for the native code, e.g. address,undefined or thread")
-set(AKV_PROGRAMS_DIR bin CACHE STRING "Install destination of the native programs")
 
 set(CMAKE_CXX_STANDARD 20)
 set(CMAKE_CXX_STANDARD_REQUIRED ON)
@@ -133,14 +132,14 @@ if(AKV_PYTHON)
     endforeach()
   endif()
   add_subdirectory(protos)
-  if(SKBUILD)
-    set(AKV_PROGRAMS_DIR ${SKBUILD_SCRIPTS_DIR})
-  else()
+  if(NOT SKBUILD)
     # Update the client's stamp here, because tools/setup does not reinstall the client for each commit.
     install(FILES ${CMAKE_BINARY_DIR}/stamp.txt DESTINATION ${python_root}/integration/akv_client)
   endif()
   install(FILES ${CMAKE_BINARY_DIR}/stamp.txt DESTINATION ${python_root}/controlplane/base)
-  install(TARGETS ${programs} RUNTIME DESTINATION ${AKV_PROGRAMS_DIR})
+  # Among a wheel's scripts, auditwheel would replace each program with a launcher that works only in the default
+  # installation scheme. The commands of the same names are entry points in pyproject.toml.
+  install(TARGETS ${programs} RUNTIME DESTINATION ${python_root}/akv/libexec)
   # Everything that users run.
   add_custom_target(akv_runtime)
   add_dependencies(akv_runtime _native akv_protos ${programs})

@@ -16,7 +16,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 PYTHON = f"python3.{sys.version_info.minor}"
-NATIVE_PROGRAMS = ("akv-softcard", "akv-nvme")
+NATIVE_PROGRAMS = ("akv/libexec/akv-softcard", "akv/libexec/akv-nvme")
 
 
 def package_files(parent: Path, package: str) -> dict[str, Path]:
@@ -51,7 +51,7 @@ def write_wheel(directory: Path, distribution: str, files: dict[str, Path]) -> N
     with zipfile.ZipFile(directory / f"{distribution}-{tag}.whl", "w") as wheel:
         for name, content in contents.items():
             entry = zipfile.ZipInfo(name)
-            mode = 0o100755 if ".data/scripts/" in name else 0o100644
+            mode = 0o100755 if name in NATIVE_PROGRAMS else 0o100644
             entry.external_attr = mode << 16
             wheel.writestr(entry, content)
 
@@ -64,8 +64,7 @@ def pack(directory: Path) -> None:
     files = {name: ROOT / source for source, name in wheel["force-include"].items()}
     for package in wheel["packages"]:
         files |= package_files(ROOT, package)
-    for name in NATIVE_PROGRAMS:
-        files[f"akv_server-{version}.data/scripts/{name}"] = ROOT / ".venv/bin" / name
+    files |= {name: ROOT / name for name in NATIVE_PROGRAMS}  # Named, so that a missing program is an error.
     write_wheel(directory, f"akv_server-{version}", files)
     write_wheel(directory, f"akv_client-{version}", package_files(ROOT / "integration", "akv_client"))
 

@@ -27,7 +27,10 @@ def main(arguments: list[str]) -> None:
         raise OSError(ctypes.get_errno(), "prctl(PR_SET_PDEATHSIG) failed")
     if os.getppid() != parent:
         return  # the parent exited before prctl took effect
-    os.execv(program[0], program)  # noqa: S606 - no shell is wanted
+    try:
+        os.execv(program[0], program)  # noqa: S606 - no shell is wanted
+    except OSError as error:  # The error does not name the file.
+        sys.exit(f"cannot run {program[0]}: {error.strerror}")
 
 
 if __name__ == "__main__":

@@ -14,6 +14,7 @@ from pydantic import AfterValidator, BaseModel, BeforeValidator, Field, Validati
 from controlplane.base.addresses import canonical_host, canonical_port
 from controlplane.base.bounded_command import CommandError, run_bounded
 from controlplane.base.config.errors import first_problem
+from controlplane.base.programs import resolve_command
 from controlplane.base.text import printable
 from controlplane.model.nvme import CardPath, DriveWarning, Nqn, is_serial
 
@@ -155,8 +156,9 @@ class CardCli:
         Raises:
             CardCliError: The command failed, timed out or printed invalid output.
         """
+        command = [resolve_command(self.command[0]), *self.command[1:]]
         try:
-            result = await run_bounded(self.command, self.timeout, MAX_OUTPUT_BYTES)
+            result = await run_bounded(command, self.timeout, MAX_OUTPUT_BYTES)
         except CommandError as error:
             raise CardCliError(str(error)) from error
         if result.code != 0:

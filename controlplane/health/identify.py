@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
-import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -13,6 +11,7 @@ from pydantic import AfterValidator, BaseModel, NonNegativeInt, ValidationError
 
 from controlplane.base.bounded_command import CommandError, run_bounded
 from controlplane.base.config.errors import first_problem
+from controlplane.base.programs import resolve_command
 from controlplane.base.resolver import ResolveError, resolve
 from controlplane.base.text import printable
 from controlplane.model.nvme import CardPath
@@ -136,12 +135,6 @@ class CardIdentifier:
             )
             raise IdentifyError(printable(message))
         return parse_identity(result.output)
-
-
-def resolve_command(name: str) -> str:
-    """Locate a program on PATH or next to the Python interpreter, falling back to the bare name."""
-    sibling = Path(sys.executable).parent / name
-    return shutil.which(name) or (str(sibling) if sibling.is_file() else name)
 
 
 def _require_printable(text: str) -> str:

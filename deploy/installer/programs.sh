@@ -99,7 +99,7 @@ choose_release_of_clone() {
 }
 
 has_current_build() {
-  [[ -x $tree/.venv/bin/akv-softcard && -s $tree/.venv/akv-$lock ]] &&
+  [[ -x $tree/akv/libexec/akv-softcard && -s $tree/.venv/akv-$lock ]] &&
     grep -qsxF "$("$tree/tools/source-digest")" "$tree/build/release/source.sha256"
 }
 
@@ -129,7 +129,7 @@ choose_programs() {
     identity=$(grep -E "\.whl$| $lock$" "$release/SHA256SUMS" && echo "$python")
     install_command=("install the programs from $release" put_release)
   elif choose_build_of_clone; then
-    identity=$("$tree/tools/source-digest" && echo "$python" && cat "$tree"/{dataplane/*.so,.venv/bin/akv-softcard} | digest)
+    identity=$("$tree/tools/source-digest" && echo "$python" && cat "$tree"/{dataplane/*.so,akv/libexec/*} | digest)
     install_command=("install the programs that are built in $tree" put_build "$tree")
   else
     find_python 3.{11..15} || true
@@ -168,7 +168,7 @@ put_release() (
   PIP_CONFIG_FILE=/dev/null PIP_NO_INDEX=1 PIP_FIND_LINKS=wheels put_packages "$release/$lock" "$release"
 )
 
-native_files() { printf '%s\n' "$build"/bin/akv-{softcard,nvme} "$build"/lib/python*/site-packages/dataplane/*.so; }
+native_files() { printf '%s\n' "$build"/lib/python*/site-packages/{akv/libexec/*,dataplane/*.so}; }
 
 # Changes the RPATH of the native files from the clone's toolchain to the installed toolchain. The new RPATH
 # cannot be longer than the old one, so it points to a short link, .lib.
@@ -193,7 +193,7 @@ put_build() {
 put_source() {
   local copy=$build.work/source commit choice=system problem="Python 3.11 to 3.15 with venv is missing"
   mkdir -p "$copy/build"
-  tar -c -C "$tree" --anchored --exclude={./.venv,./.git,./build,./dist,./integration/build} \
+  tar -c -C "$tree" --anchored --exclude={./.venv,./.git,./build,./dist,./akv/libexec,./integration/build} \
     --no-anchored --exclude={'*.so','*.egg-info',__pycache__,'.*_cache'} . | tar -x -C "$copy" --no-same-owner
   if [ -z "$python" ] || ! problem=$(AKV_PYTHON=$python "$copy/tools/can-build"); then
     say "the system's toolchain cannot build akv: $problem"

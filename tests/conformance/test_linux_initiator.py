@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.health.identify import resolve_command
+from controlplane.base.programs import find_program
 from controlplane.model.nvme import new_card_key
 from tests.conformance.guest import Guest
 from tests.conformance.guest_image import make_initiator_image
@@ -92,7 +92,7 @@ def key_bytes(key: int) -> bytes:
 
 
 def derived_secret(file: Path) -> str:
-    command = [resolve_command("akv-nvme"), "derive-ctrl-key", f"--dhchap-secret-file={file}"]
+    command = [find_program("akv-nvme"), "derive-ctrl-key", f"--dhchap-secret-file={file}"]
     return subprocess.check_output(command, text=True, timeout=DEFAULT_TIMEOUT).strip()
 
 

@@ -20,7 +20,6 @@ from tests.support.paths import REPO_ROOT, copy_working_tree
 from tests.support.procs import START, Program
 
 SCRIPTS = tomllib.loads((REPO_ROOT / "pyproject.toml").read_text())["project"]["scripts"]
-PROGRAMS = [*sorted(SCRIPTS), "akv-softcard", "akv-nvme"]
 NOBODY = 65534
 BUILD_TIMEOUT = 3600
 NETWORK_SETTINGS = re.compile(
@@ -106,7 +105,7 @@ def test_demo_passes_and_keeps_the_installation(user: User) -> None:
     assert kept.exists()
 
 
-@pytest.mark.parametrize("name", PROGRAMS)
+@pytest.mark.parametrize("name", sorted(SCRIPTS))
 def test_program_has_help(user: User, name: str) -> None:
     assert "--help" in user.run(f".venv/bin/{name}", "--help")
 

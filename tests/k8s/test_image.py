@@ -24,7 +24,8 @@ def openssl_folders(text: str) -> set[tuple[str, str]]:
 def test_programs_load_the_openssl_of_the_wheels() -> None:
     expected = {("/opt/openssl/lib", "libssl"), ("/opt/openssl/lib", "libcrypto")}
     for program in ("akv-softcard", "akv-nvme"):
-        assert openssl_folders(in_image("ldd", f"/opt/awide/venv/bin/{program}")) == expected
+        path = f"/opt/awide/venv/lib/python3*/site-packages/akv/libexec/{program}"
+        assert openssl_folders(in_image("sh", "-c", f"ldd {path}")) == expected
     # Python loads OpenSSL before the dataplane's extension does.
     script = "import ssl, dataplane._native; print(ssl.OPENSSL_VERSION, open('/proc/self/maps').read())"
     output = in_image("python", "-c", script)

@@ -38,7 +38,7 @@ def copy_sources(target: Path) -> None:
                 shutil.copytree(
                     REPO_ROOT / source,
                     destination,
-                    ignore=shutil.ignore_patterns("__pycache__", "*.so", "*.egg-info", "build"),
+                    ignore=shutil.ignore_patterns("__pycache__", "*.so", "*.egg-info", "build", "libexec"),
                 )
             else:
                 destination.mkdir(parents=True, exist_ok=True)

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from akv.cli.local.process import Process
+from controlplane.base.programs import NATIVE_DIRECTORY
 from tests.support.paths import REPO_ROOT
 from tests.support.procs import DEFAULT_TIMEOUT
 
@@ -56,8 +57,11 @@ class Build:
         """A command prefix that replaces the working tree's programs with the programs of this build."""
         if self.root == REPO_ROOT:
             return []
-        script = 'cd "$0" && own=$1 && shift && unset PYTHONPATH && exec "${@/#"$own"/$0/.venv/bin}"'
-        return ["bash", "-c", script, str(self.root), str(_BIN)]
+        script = (
+            'cd "$0" && scripts=$1 && native=$2 && shift 2 && unset PYTHONPATH && '
+            'set -- "${@/#"$scripts"/$0/.venv/bin}" && exec "${@/#"$native"/$0/.venv/bin}"'
+        )
+        return ["bash", "-c", script, str(self.root), str(_BIN), str(NATIVE_DIRECTORY)]
 
     def take_over(self, *processes: Process) -> None:
         """Restart the processes with this build's programs."""
@@ -90,7 +94,8 @@ def later_release(directory: Path, steps: int) -> Build:
         )
     programs = directory / ".venv/bin"
     programs.mkdir(parents=True)
-    card = Path(shutil.copy(_BIN / "akv-softcard", programs))
+    card = directory / "akv/libexec/akv-softcard"
+    (programs / card.name).symlink_to(card)
     for file in (card, *directory.glob("dataplane/*.so"), *directory.rglob("stamp.txt")):
         file.write_bytes(file.read_bytes().replace(stamp, claim))
     # The wrapper passes -S, because the import hooks that `site` installs would load the original tree.

@@ -6,11 +6,11 @@ import json
 import os
 import shutil
 import subprocess
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from controlplane.base.programs import NATIVE_DIRECTORY
 from controlplane.model.nvme import new_card_key
 from tests.support.nvme_tcp import Host
 from tests.support.nvme_wire import Options
@@ -19,9 +19,9 @@ from tests.support.procs import DEFAULT_TIMEOUT, START, Program, descriptors, wa
 
 
 def softcard_program() -> str:
-    """Locate the binary: $AKV_SOFTCARD, then the virtual environment, then the newest build."""
+    """Locate the binary: $AKV_SOFTCARD, then the installed one, then the newest build."""
     named = os.environ.get("AKV_SOFTCARD")
-    installed = shutil.which("akv-softcard", path=str(Path(sys.executable).parent))
+    installed = shutil.which("akv-softcard", path=NATIVE_DIRECTORY)
     built = sorted(
         REPO_ROOT.glob("build/*/softcard/akv-softcard"),
         key=lambda path: path.stat().st_mtime,

@@ -10,6 +10,7 @@ import tomllib
 from collections.abc import Callable, Iterator
 from unittest import mock
 
+from controlplane.base.programs import NATIVE_PROGRAMS
 from tools.docs_reference.source import ROOT
 
 
@@ -18,6 +19,8 @@ def page() -> Iterator[str]:
     yield "# Commands\n"
     yield "The `--help` of each Python program. `akv-softcard` and `akv-nvme` print their own.\n"
     for program, entry_point in sorted(scripts.items()):
+        if program in NATIVE_PROGRAMS:
+            continue
         # Call `main` directly, because `__main__:start` would call `gc.freeze` in this process.
         main = pkgutil.resolve_name(entry_point.replace("__main__:start", "main:main"))
         yield from describe_command(main, [program])

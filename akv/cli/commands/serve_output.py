@@ -6,12 +6,13 @@ import os
 import pwd
 import shlex
 import shutil
+import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
 from akv.cli.launch.memory_tier import describe_memory_tier
-from controlplane.base.programs import find_program
+from controlplane.base.programs import python_module
 from controlplane.base.units import format_bytes
 from controlplane.gateway.server_paths import ServerPaths, default_paths, user_paths
 from controlplane.server.components import Server
@@ -105,17 +106,21 @@ def require_a_card(_server: Server, snapshot: Snapshot) -> None:
         raise ServerError(f"no card can serve; restore its drives, or name others with --drive{drives}")
 
 
-def _command_name(name: str) -> str:
-    """Return the name of an akv program if PATH resolves the name to that program, or else its full path."""
-    program = find_program(name)
-    on_path = shutil.which(name)
-    return name if on_path and os.path.samefile(on_path, program) else program
+def _akv_command() -> str:
+    """Return the shortest command that runs this installation's `akv` in the user's shell."""
+    # Unlike `sys.argv[0]`, this path is absolute, and so stays valid when the server changes its directory.
+    script = Path(getattr(sys.modules["__main__"], "__file__", ""))
+    program = script if script.name == "akv" else Path(sys.executable).with_name("akv")
+    if not os.path.exists(program):
+        return shlex.join(python_module("akv.cli"))
+    on_path = shutil.which("akv")
+    return "akv" if on_path and os.path.samefile(on_path, program) else shlex.quote(str(program))
 
 
 def _instructions(server: Server, gateway: Gateway) -> str:
     paths = server.paths
     config = gateway.config
-    akv = shlex.quote(_command_name("akv"))
+    akv = _akv_command()
     directory = "" if paths.is_default else f" --dir {shlex.quote(str(paths.runtime))}"
     run = f"{akv} run{directory}"
     watch = "\n  ".join(f"{akv} {name}{directory}" for name in ("status", "stats", "dashboard"))

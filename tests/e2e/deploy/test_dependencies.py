@@ -18,7 +18,6 @@ from packaging.utils import canonicalize_name
 
 from bench.rivals.install import engine_python
 from tests.support.paths import REPO_ROOT
-from tools.pack_build import NATIVE_PROGRAMS
 from tools.protogen import lower_bound
 
 PROJECT = tomllib.loads((REPO_ROOT / "pyproject.toml").read_text())["project"]
@@ -130,8 +129,6 @@ def test_akv_works_at_the_lower_bounds(tmp_path: Path) -> None:
     for name in PROJECT["scripts"]:
         script = Path(shutil.copy(PROGRAMS / name, folder / "bin"))
         script.write_text(script.read_text().replace(str(PROGRAMS), str(python.parent)))
-    for name in NATIVE_PROGRAMS:
-        (folder / "bin" / name).symlink_to(PROGRAMS / name)
     selection = " and ".join(f"not ({expression})" for expression in SKIPPED_AT_LOWER_BOUNDS)
     output_of(python, "-m", "pytest", "-q", "-n2", "-k", selection, *TESTS_AT_LOWER_BOUNDS)
 

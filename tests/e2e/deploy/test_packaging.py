@@ -8,9 +8,11 @@ import json
 import os
 import platform
 import re
+import shlex
 import shutil
 import subprocess
 import sys
+import sysconfig
 import tomllib
 import venv
 import zipfile
@@ -20,10 +22,11 @@ from pathlib import Path
 import pytest
 import yaml
 
-from tests.support.akv_command import START_TIMEOUT
+from controlplane.base.programs import NATIVE_PROGRAMS
+from tests.support.akv_command import START_TIMEOUT, processes_using
 from tests.support.containerfile import copy_sources
 from tests.support.paths import REPO_ROOT, copy_working_tree
-from tests.support.procs import START, Program
+from tests.support.procs import START, Program, wait_until
 from tests.support.stand_in_engine import install_stand_in
 from tools.pack_build import pack
 
@@ -31,7 +34,7 @@ PYPROJECT = tomllib.loads((REPO_ROOT / "pyproject.toml").read_text())
 PROJECT = PYPROJECT["project"]
 VERSION = PROJECT["version"]
 COMMIT = subprocess.check_output([REPO_ROOT / "integration/commit.sh"], text=True).strip()
-COMMANDS = [*sorted(PROJECT["scripts"]), "akv-softcard", "akv-nvme"]
+COMMANDS = sorted(PROJECT["scripts"])
 MANYLINUX_DIST = os.environ.get("AKV_TEST_DIST")
 MACHINE = platform.machine()
 PYTHON_TAG = f"cp3{sys.version_info.minor}"
@@ -70,18 +73,22 @@ def client_wheel(dist: Path) -> Path:
     return wheel
 
 
-def pip_install(environment: Path, *arguments: str | Path) -> None:
+def pip_install(environment: Path, *arguments: str | Path, **variables: str) -> None:
     """Run this interpreter's pip against another virtual environment."""
     pip: list[str | Path] = [sys.executable, "-m", "pip", "--python", environment / "bin/python"]
-    output_of([*pip, "--disable-pip-version-check", "install", "-q", "--no-compile", *arguments], environment)
+    install = ["--disable-pip-version-check", "install", "-q", "--no-compile"]
+    output_of([*pip, *install, *arguments], environment, **variables)
 
 
-def assert_serves_an_engine(akv: list[str | Path], folder: Path) -> None:
+def assert_serves_an_engine(akv: list[str | Path], folder: Path, **variables: str) -> None:
     """Run `akv serve` and `akv run` with `folder` on PYTHONPATH, and store with the engine's client."""
     engine = install_stand_in(folder, "vllm", "0.36.0")
-    environment = clean_environment() | {"PYTHONPATH": str(folder), "XDG_CACHE_HOME": str(folder)}
+    paths = os.pathsep.join(filter(None, [str(folder), variables.get("PYTHONPATH")]))
+    environment = clean_environment() | variables | {"PYTHONPATH": paths, "XDG_CACHE_HOME": str(folder)}
     with Program([*akv, "serve", "--dir", folder / "s", "--capacity", "64M"], env=environment) as server:
-        server.wait_line("Ready", START_TIMEOUT, after=START)
+        advice = server.wait_line(" verify", START_TIMEOUT, after=START)
+        printed_akv = shlex.split(advice)[:-1]
+        assert COMMIT in output_of([*printed_akv, "--version"], folder, **environment)
         output = output_of([*akv, "run", "--dir", folder / "s", engine, "serve", "M"], folder, **environment)
         report = json.loads(output)
         assert report["plugins"] == ["akv_client.plugins:observe_vllm"]
@@ -157,11 +164,7 @@ def test_packed_development_build_has_the_files_of_the_wheels(dist: Path, tmp_pa
     def names(folder: Path) -> set[str]:
         found = (name for wheel in folder.glob("*.whl") for name in zipfile.ZipFile(wheel).namelist())
         # Ignore the names that depend on the ABI, the packing tool and the bundled libraries.
-        return {
-            name
-            for name in found
-            if not re.search(r"\.so$|/$|\.dist-info/|^akv_server\.(libs|scripts)/", name)
-        }
+        return {name for name in found if not re.search(r"\.so$|/$|\.dist-info/|^akv_server\.libs/", name)}
 
     pack(tmp_path)
     assert names(tmp_path) == names(dist)
@@ -257,7 +260,7 @@ def test_wheel_contains_only_product_packages(installed: Path) -> None:
     )
     result = run([installed / "python", "-c", script], installed.parent)
     folders = {Path(name).parts[0] for name in result.stdout.split() if ".dist-info" not in name}
-    bundled = {"akv_server.libs", "akv_server.scripts"} if MANYLINUX_DIST else set()
+    bundled = {"akv_server.libs"} if MANYLINUX_DIST else set()
     assert folders == {"00-akv-bytecode.pth", "akv", "clustercli", "controlplane", "dataplane", *bundled}
 
 
@@ -310,6 +313,56 @@ def test_uv_tool_serves_and_runs_an_engine_beside_a_users_modules(
         (short_path / f"{name}.py").write_text("raise SystemExit('imported the module of the user')")
     assert_serves_an_engine([programs / "akv"], short_path)
     output_of([programs / "clustercli", "fleet", "--help"], tmp_path, PYTHONPATH=str(short_path))
+
+
+@pytest.mark.parametrize("scheme", ["user", "target", "prefix", "system site packages"])
+def test_every_scheme_of_pip_serves_an_engine_without_its_commands_on_path(
+    dist: Path, installed: Path, scheme: str, tmp_path: Path, short_path: Path
+) -> None:
+    # The environment allows --user, and is as foreign to akv's files as a system's Python is. To save time,
+    # it borrows the dependencies, which come after the new installation on `sys.path`.
+    environment = tmp_path / "venv"
+    venv.create(environment, system_site_packages=True, symlinks=True)
+    site = Path(sysconfig.get_path("platlib", "posix_prefix", {"platbase": "."}))
+    dependencies = tmp_path / "dependencies"
+    dependencies.mkdir()
+    for path in (installed.parent / site).iterdir():
+        if not path.name.startswith(("akv", "clustercli", "controlplane", "dataplane")):
+            (dependencies / path.name).symlink_to(path)
+    (environment / site / "dependencies.pth").write_text(str(dependencies))
+
+    root = tmp_path / "root"
+    options, variables = {
+        "user": (["--user"], {"PYTHONUSERBASE": str(root)}),
+        "target": ([f"--target={root}"], {"PYTHONPATH": str(root)}),
+        "prefix": ([f"--prefix={root}"], {"PYTHONPATH": str(root / site)}),
+        "system site packages": ([], {}),
+    }[scheme]
+    wheels = (dist / AKV_WHEEL, client_wheel(dist))
+    pip_install(environment, "--no-index", "--no-deps", *options, *wheels, **variables)
+    programs = (root if options else environment) / "bin"
+    assert_serves_an_engine([programs / "akv"], short_path, **variables)
+    for name in NATIVE_PROGRAMS:
+        assert output_of([programs / name, "--version"], tmp_path, **variables).startswith(name)
+
+    cache: list[str | Path] = ["--dir", short_path / "automatic", "--capacity", "64M"]
+    engine: list[str | Path] = [short_path / "vllm", "serve", "M"]
+    output_of(
+        [programs / "akv", "run", *cache, *engine], tmp_path, XDG_CACHE_HOME=str(short_path), **variables
+    )
+    wait_until(lambda: not processes_using(short_path), "the automatic server to stop")
+
+
+def test_error_names_the_missing_program(dist: Path, installed: Path, short_path: Path) -> None:
+    site = short_path / "site"
+    pip_install(installed.parent, "--no-index", "--no-deps", "--target", site, dist / AKV_WHEEL)
+    program = site / "akv/libexec/akv-softcard"
+    program.unlink()
+    for name, *arguments in (["akv", "serve", f"--dir={short_path}/s", "--capacity=64M"], ["akv-softcard"]):
+        result = run([site / "bin" / name, *arguments], short_path, PYTHONPATH=str(site))
+        assert result.returncode != 0
+        assert str(program) in result.stderr
+        assert "Traceback" not in result.stderr
 
 
 @pytest.mark.programs("git")

@@ -15,7 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.health.identify import CardIdentifier, IdentifyError, resolve_command
+from controlplane.base.programs import find_program
+from controlplane.health.identify import CardIdentifier, IdentifyError
 from controlplane.model.nvme import CardPath, new_card_key
 from tests.support.blocks import assert_round_trip
 from tests.support.dataplane import Dataplane, TestCard
@@ -42,9 +43,7 @@ def write_private(path: Path, text: str, mode: int = 0o440) -> str:
 
 
 def akv_nvme(*arguments: str) -> str:
-    return subprocess.check_output(
-        [resolve_command("akv-nvme"), *arguments], text=True, timeout=DEFAULT_TIMEOUT
-    )
+    return subprocess.check_output([find_program("akv-nvme"), *arguments], text=True, timeout=DEFAULT_TIMEOUT)
 
 
 def generate() -> str:

@@ -7,8 +7,9 @@ import shutil
 import subprocess
 from pathlib import Path
 
+from controlplane.base.programs import find_program
 from controlplane.gateway.metrics import GatewayStatus
-from controlplane.health.identify import DriveWrites, parse_identity, resolve_command
+from controlplane.health.identify import DriveWrites, parse_identity
 from tests.support.addresses import LoopbackNet, free_port
 from tests.support.blocks import MIB, count_hits, random_keys, store_blocks
 from tests.support.dataplane import Dataplane, TestCard
@@ -144,7 +145,7 @@ def test_writes_to_a_drive_reach_the_metrics_and_the_smart_log(
         metrics = dataplane.card(card.serial).metrics
         host, port = card.address
         target = (f"--traddr={host}", f"--trsvcid={port}", f"--nqn={card.nqn}", "--timeout-ms=60000")
-        command = [resolve_command("akv-nvme"), "identify", "--json", *target]
+        command = [find_program("akv-nvme"), "identify", "--json", *target]
         document = json.loads(subprocess.check_output(command, timeout=120))
         card.fault("log-page", "error")
         assert parse_identity(subprocess.check_output(command, timeout=120)).serial == card.serial

@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 
 from clustercli.call import CallError
-from controlplane.health.identify import resolve_command
 from tests.support.addresses import LoopbackNet
 from tests.support.cli import run_cli
 from tests.support.cluster_hosts import (
@@ -191,20 +190,19 @@ def test_second_serial_for_an_nqn_is_a_duplicate_until_the_first_is_forgotten(
 
 @pytest.mark.parametrize("one_card", [True, False])
 def test_same_serial_on_two_hosts_is_one_card_only_if_namespaces_match(
-    tmp_path: Path, loopback_net: LoopbackNet, monkeypatch: pytest.MonkeyPatch, one_card: bool
+    tmp_path: Path, loopback_net: LoopbackNet, one_card: bool
 ) -> None:
     uuids = [f"11111111-2222-3333-4444-{last:012d}" for last in (1, 1 if one_card else 2)]
-    # Each serial check outlasts a discovery cycle, which must not write the card in the meantime.
-    slow_check = tmp_path / "akv-nvme"
-    slow_check.write_text(f'#!/bin/sh\nsleep {2 * CYCLE_SECONDS}; exec {resolve_command("akv-nvme")} "$@"\n')
-    slow_check.chmod(0o755)
-    monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
     settings: dict[str, Any] = {"AWC_CARD_CHECK_SECONDS": "3600"}
     with (
         Card(tmp_path / "a", loopback_net.host(11), serial="L0P0", extra=("--uuid", uuids[0])) as first_card,
         Card(tmp_path / "b", loopback_net.host(12), serial="L0P0", extra=("--uuid", uuids[1])) as second_card,
         cluster_hosts(tmp_path / "hosts", loopback_net, 2, **settings) as (first, second),
     ):
+        # Each serial check outlasts a discovery cycle, which must not write the card in the meantime. A check
+        # sends at least two Identify commands.
+        for softcard in (first_card, second_card):
+            softcard.fault("identify", "delay", f"ms={round(CYCLE_SECONDS * 1000)}")
         first.set_cards(listed(first_card))
         second.set_cards()
         cli_json(first, "create_cluster", "--name", "kv-cache")
