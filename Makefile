@@ -15,7 +15,7 @@ SUITES := $(ALL_SUITES)
 .PHONY: $(ALL_SUITES) help setup setup-run demo demo-vllm lint docs fmt native-tests test test-gate check
 .PHONY: test-engines test-chart test-systems test-systemd test-k8s dist dist-host test-dist images image-archive
 .PHONY: check-tag publish-image publish-chart publish-client publish-server bench performance lab soak lock
-.PHONY: proto-baseline clean
+.PHONY: test-gpu gpu-pack proto-baseline clean
 
 BIN := .venv/bin
 VERSION = $(shell sed -n 's/^version = "\(.*\)"/\1/p' pyproject.toml)
@@ -32,6 +32,7 @@ WITH_HELM := PATH="$$PATH:$(CURDIR)/build/k8s/bin"
 CHART_TESTS := tests/k8s/test_chart*.py
 ALLOW_RELEASE = $(if $(VLLM),AKV_UNTESTED_RELEASE=$$(<build/engines/vllm/release))
 ENGINE_PYTEST = $(ALLOW_RELEASE) $(PYTEST) -n $(ENGINE_WORKERS) --timeout 1800
+BENCH_OPTIONS = $(if $(QUICK),--quick) $(if $(REPEATS),--repeats $(REPEATS)) $(if $(TRACE),--trace "$(TRACE)") $(OPTIONS)
 CPP_DIRS := dataplane/core softcard integration/core tests/native tests/fuzz tests/support/null_gpu
 CPP_FILES = $(shell find $(CPP_DIRS) -name '*.cpp' -o -name '*.hpp')
 PY_DIRS := akv controlplane clustercli integration dataplane bench tests tools
@@ -141,6 +142,12 @@ test-cuda: setup ## vLLM's CUDA build with production models at full size, on st
 	@tools/setup-engines --cuda
 	@$(BIN)/python -m pytest -v --durations 5 --timeout 3600 tests/cuda
 
+test-gpu: ## Real vLLM on your NVIDIA GPU, from the environment on PATH or from PACK=FOLDER (OPTIONS=...)
+	@tools/gpu test $(OPTIONS)
+
+gpu-pack: setup dist ## Pack akv and vLLM into build/gpu-pack, for a Hopper GPU whose host has no network
+	@$(BIN)/python -m tools.gpu_pack dist build/gpu-pack
+
 test-fallback: setup ## The README's commands in a second clone, as an ordinary user on the fallback toolchain
 	@$(BIN)/python -m pytest -v tests/fallback
 
@@ -235,9 +242,13 @@ publish-client: ## Upload the client's wheels for x86-64 and aarch64 from dist/
 publish-server: ## Upload the server's wheels, after publish-client
 	@tools/publish server
 
-bench: setup ## Run a benchmark (WHAT=NAME QUICK=1 REPEATS=5 OPTIONS=...); without WHAT, list the benchmarks
-	@$(BIN)/python -m bench $(or $(WHAT),--help) $(if $(QUICK),--quick) \
-	  $(if $(REPEATS),--repeats $(REPEATS)) $(if $(TRACE),--trace "$(TRACE)") $(OPTIONS)
+bench: ## Run a benchmark (WHAT=NAME QUICK=1 REPEATS=5 OPTIONS=...); without WHAT, list the benchmarks
+ifeq ($(WHAT),gpu)
+	@tools/gpu bench $(BENCH_OPTIONS)
+else
+	@tools/setup
+	@$(BIN)/python -m bench $(or $(WHAT),--help) $(BENCH_OPTIONS)
+endif
 
 performance: ## Write the manual's tables and the README's plot from the results in build/bench
 	@tools/setup plots
@@ -267,6 +278,6 @@ proto-baseline: setup ## Make the current protos the baseline of `buf breaking`
 	@$(BIN)/buf build --exclude-source-info -o protos/baseline.json
 
 clean: ## Remove everything that was built (not .venv)
-	rm -rf build dist akv/{v1,etcd} dataplane/_native*.so .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
+	rm -rf build dist akv/{v1,etcd,libexec} dataplane/_native*.so .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 	find $(PY_DIRS) -name __pycache__ -type d -prune -exec rm -rf {} +
 	@touch pyproject.toml # makes uv build the project again

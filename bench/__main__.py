@@ -20,6 +20,7 @@ from bench.suites import (
     encryption,
     eviction,
     failures,
+    gpu,
     lookup,
     peers_disk,
     peers_memory,
@@ -37,6 +38,7 @@ from bench.suites import (
 from controlplane.base.programs import ProgramNotFoundError
 
 SUITES: dict[str, Callable[[Options, Result], None]] = {
+    "gpu": gpu.run,
     "size": size.run,
     "agents": agents.run,
     "peers-disk": peers_disk.run,
@@ -59,7 +61,7 @@ _GROUPS = {"peers": ["peers-disk", "peers-memory"]}
 # The simulations and predictions, with the functions that render their tables. A repeat uses another seed.
 _SIMULATIONS = {"agents": agents_report.tables, "size": size.table}
 # These have fewer repeats by default.
-_SLOW = {*_SIMULATIONS, "serving", "vllm-ttft", "sglang-ttft", "saved-prefill"}
+_SLOW = {*_SIMULATIONS, "gpu", "serving", "vllm-ttft", "sglang-ttft", "saved-prefill"}
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -105,7 +107,11 @@ def _parser() -> argparse.ArgumentParser:
     add("--output", type=Path, default="build/bench", help="directory for results (default: %(default)s)")
     add("--sizes", type=_sizes, help="block sizes, such as 256K,2M (peers)")
     add("--batches", type=_sizes, help="blocks per call, such as 1,32 (peers-memory)")
-    add("--systems", type=lambda text: text.split(","), help="columns to measure (peers, failures, serving)")
+    add(
+        "--systems",
+        type=lambda text: text.split(","),
+        help="columns to measure (gpu, peers, failures, serving)",
+    )
     add("--trace", type=Path, help="Mooncake or agentic trace (default: generated conversations)")
     add("--peers-dir", type=Path, default="build/peers", help="peer installation (default: %(default)s)")
     return parser

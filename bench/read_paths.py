@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-import psutil
-
+from bench.process_trees import drive_bytes
 from bench.results import require
 
 
@@ -16,9 +16,10 @@ def expect_drive_reads(system: str, size: int, pid: int | None = None) -> Iterat
 
     The default is this process. Pass the dataplane's `pid` to require local reads.
     """
-    before = _drive_bytes(pid)
+    pids = [pid or os.getpid()]
+    before = drive_bytes(pids)
     yield
-    read = _drive_bytes(pid) - before
+    read = drive_bytes(pids) - before
     require(
         read >= size,
         f"{system} read only {read:,} of {size:,} bytes from a drive; check that $TMPDIR supports direct I/O",
@@ -28,12 +29,7 @@ def expect_drive_reads(system: str, size: int, pid: int | None = None) -> Iterat
 @contextmanager
 def expect_memory_reads(system: str, size: int, pid: int) -> Iterator[None]:
     """Fail if a process and its descendants read a tenth of a restore of `size` bytes from drives."""
-    before = _drive_bytes(pid)
+    before = drive_bytes([pid])
     yield
-    read = _drive_bytes(pid) - before
+    read = drive_bytes([pid]) - before
     require(read < size / 10, f"{system} read {read:,} of {size:,} bytes from a drive; is memory short?")
-
-
-def _drive_bytes(pid: int | None) -> int:
-    root = psutil.Process(pid)
-    return sum(process.io_counters().read_bytes for process in (root, *root.children(recursive=True)))

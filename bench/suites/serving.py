@@ -8,17 +8,16 @@ import shutil
 import subprocess
 import tempfile
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import psutil
-
 from akv.cli.local.process import Process
 from bench.akv_server import NO_MEMORY_TIER, AkvServer
 from bench.options import Options
+from bench.process_trees import cpu_seconds
 from bench.results import REPO_ROOT, Result, require
 from bench.vllm.aiperf import WHEELS, LoadGenerator, Report, Workload
 from bench.vllm.server import SMOLLM2, SMOLLM2_TOKEN_BYTES, VllmServer, connector_config, fs_tier_config
@@ -102,15 +101,18 @@ def _rotated(systems: list[_System], rounds: int) -> list[_System]:
 
 
 def _measure(system: _System, generator: LoadGenerator, workload: Workload, result: Result) -> Report:
-    groups = {"replicas": system.replicas, "`akv serve`": system.servers}
-    cpu_before = {group: _cpu_seconds(processes) for group, processes in groups.items() if processes}
+    groups = {
+        "replicas": [replica.pid for replica in system.replicas],
+        "`akv serve`": [server.pid for server in system.servers],
+    }
+    cpu_before = {group: cpu_seconds(pids) for group, pids in groups.items() if pids}
     hits_before = _count_hits(system)
     report = generator.run(workload, SMOLLM2, system.replicas, system.logs / f"seed-{workload.seed}")
     _record_speed(system.title, report, result)
     hits = {row: tokens - hits_before[row] for row, tokens in _count_hits(system).items()}
     _record_hits(system.title, report, hits, result)
     for group, earlier in cpu_before.items():
-        seconds = _cpu_seconds(groups[group]) - earlier
+        seconds = cpu_seconds(groups[group]) - earlier
         result.add(f"CPU s per request, {group}", system.title, _SUMMARY, seconds / workload.requests)
     return report
 
@@ -135,18 +137,6 @@ _SYSTEMS: dict[str, tuple[str, Callable[[ExitStack, Path, int], _Storage]]] = {
     "akv": (_AKV, _start_akv),
     "akv-drives": (_AKV_DRIVES, partial(_start_akv, flags=[NO_MEMORY_TIER])),
 }
-
-
-def _cpu_seconds(programs: Sequence[Process]) -> float:
-    """Return the CPU time of the programs and their descendants, including those that have exited."""
-    seconds = 0.0
-    for program in programs:
-        root = psutil.Process(program.pid)
-        for process in (root, *root.children(recursive=True)):
-            with suppress(psutil.NoSuchProcess):
-                times = process.cpu_times()
-                seconds += times.user + times.system + times.children_user + times.children_system
-    return seconds
 
 
 def _start_system(stack: ExitStack, name: str, folder: Path, cache_bytes: int) -> _System:

@@ -6,7 +6,7 @@ import http.client
 import json
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Self
@@ -76,13 +76,20 @@ def behind_cpu_tier(akv: Mapping[str, object], tier_bytes: int, **options: objec
     }
 
 
-@contextmanager
-def fs_tier_config(folder: Path, pool_bytes: int, **options: object) -> Iterator[dict[str, Any]]:
-    """Yield one engine's `--kv-transfer-config` for vLLM's filesystem tier, then delete the engine's pool."""
-    engine_id, tier = uuid4().hex, {"type": "fs", "root_dir": folder}
-    config = offloading_config(
-        pool_bytes, spec_name="TieringOffloadingSpec", secondary_tiers=[tier], **options
+def fs_tier_config(
+    folder: Path, pool_bytes: int, **options: object
+) -> AbstractContextManager[dict[str, Any]]:
+    """Return the `--kv-transfer-config` for vLLM's filesystem tier, as `removing_pool` does."""
+    tiers = [{"type": "fs", "root_dir": folder}]
+    return removing_pool(
+        offloading_config(pool_bytes, spec_name="TieringOffloadingSpec", secondary_tiers=tiers, **options)
     )
+
+
+@contextmanager
+def removing_pool(config: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    """Yield an `offloading_config` for one engine, then delete the engine's pool."""
+    engine_id = uuid4().hex
     try:
         yield config | {"engine_id": engine_id}
     finally:
@@ -152,18 +159,13 @@ class VllmProcess(Process):
         """Run a completion. `fields` other than `headers` are added to the request body."""
         completion, started = Completion(), time.perf_counter()
         with closing(self.send(prompt, max_tokens, **fields)) as connection:
-            for line in self._response(connection):
-                if not line.startswith(b"data: {"):
-                    continue
-                event = json.loads(line.removeprefix(b"data: "))
-                if "error" in event:
-                    raise LocalClusterError(f"request failed: {event['error']}; see {self.log_file}")
+            for event in self.events(connection):
                 for choice in event["choices"]:
                     completion.duration = time.perf_counter() - started
                     completion.ttft = completion.ttft or completion.duration
                     completion.text += choice["text"]
-                    completion.token_ids += choice["token_ids"]
-                    completion.logprobs += choice["logprobs"]["token_logprobs"]
+                    completion.token_ids += choice.get("token_ids") or []
+                    completion.logprobs += choice["logprobs"]["token_logprobs"] if choice["logprobs"] else []
                 if usage := event.get("usage"):
                     completion.prompt_tokens = usage["prompt_tokens"]
                     completion.cached_tokens = (usage.get("prompt_tokens_details") or {}).get(
@@ -171,11 +173,21 @@ class VllmProcess(Process):
                     )
         return completion
 
+    def events(self, connection: http.client.HTTPConnection) -> Iterator[dict[str, Any]]:
+        """Yield the events of a completion that `send` has started, as they arrive."""
+        for line in self._response(connection):
+            if line.startswith(b"data: {"):
+                event = json.loads(line.removeprefix(b"data: "))
+                if "error" in event:
+                    raise LocalClusterError(f"request failed: {event['error']}; see {self.log_file}")
+                yield event
+
+    def metrics(self) -> str:
+        return self._call("GET", "/metrics")
+
     def metric(self, name: str, **labels: str) -> float:
         """Return the sum of the series of `vllm:<name>` that have these labels."""
-        lines = [
-            line for line in self._call("GET", "/metrics").splitlines() if line.startswith(f"vllm:{name}{{")
-        ]
+        lines = [line for line in self.metrics().splitlines() if line.startswith(f"vllm:{name}{{")]
         families = text_string_to_metric_families("\n".join(lines))
         samples = (sample for family in families for sample in family.samples)
         return sum(sample.value for sample in samples if labels.items() <= sample.labels.items())

@@ -12,6 +12,7 @@ from bench.results import Result
 from bench.suites import peers_disk, peers_memory
 
 _NEED_DOWNLOADS = (
+    "gpu",
     "agents",
     "peers-disk",
     "peers-memory",
