@@ -5,6 +5,8 @@ from __future__ import annotations
 
 import ctypes
 import mmap
+import os
+import random
 import sys
 import unittest
 from collections.abc import Callable, Sequence
@@ -27,6 +29,9 @@ _CHOSEN = [6, 0, 3]
 _CPU = torch.device("cpu")
 _TIMEOUT = 60
 _CUDA_STREAM_NON_BLOCKING = 1
+_RANDOM_COPIES = 10
+_BUSY_MATRIX = 8192
+_IS_NULL_GPU = "NULL_GPU_COUNTERS" in os.environ
 _checks = unittest.TestCase()
 # `torch.use_deterministic_algorithms` calls this function, but first takes seconds to import the compiler.
 _set_deterministic = torch._C._set_deterministic_algorithms
@@ -312,6 +317,58 @@ def check_private_streams() -> None:
         _checks.assertRaisesRegex(RuntimeError, "hipStreamCreateWithFlags"),
     ):
         Copier(views, device, 64, to_device=True)
+
+
+def _move_to_gpu(layers: Sequence[Pages]) -> list[Pages]:
+    storages = {id(pages.tensor): pages.tensor for pages in layers}
+    on_gpu = {key: tensor.cuda() for key, tensor in storages.items()}
+    return [pages._replace(tensor=on_gpu[id(pages.tensor)]) for pages in layers]
+
+
+def _check_copies_against_a_twin(twin: Sequence[Pages], blocks: int, staging: memoryview) -> None:
+    """Run random loads and stores on the GPU, and the same loads on the layers' `twin` in host memory."""
+    layers = _move_to_gpu(twin)
+    device = layers[0].tensor.device
+    views = {_SLICE: view_pages(layers, blocks)}
+    by_size = sorted(twin, key=lambda pages: pages.size)
+    block_bytes = sum(pages.size for pages in twin)
+    matrix = torch.randn(_BUSY_MATRIX, _BUSY_MATRIX, device=device)
+    product_matrix = torch.empty_like(matrix)
+    record_fence(device).result(_TIMEOUT)
+    with (
+        closing(Copier(views, device, staging.nbytes, to_device=True)) as loader,
+        closing(Copier(views, device, staging.nbytes, to_device=False)) as storer,
+    ):
+        for copier in [loader, storer] * _RANDOM_COPIES:
+            count = random.randint(1, min(blocks, staging.nbytes // block_bytes))
+            chosen = random.sample(range(blocks), count)
+            memory = staging[: count * block_bytes]
+            host = torch.frombuffer(memory, dtype=torch.uint8)
+            host.copy_(_storage(len(host)))
+            pages = [_page(each, block) for block in chosen for each in by_size]
+            if copier is loader:
+                torch._foreach_copy_(pages, host.split([len(page) for page in pages]))
+            torch.mm(matrix, matrix, out=product_matrix)  # Keeps the model's stream busy for milliseconds.
+            cut = random.randint(1, count) * block_bytes
+            pieces = [piece for piece in (memory[:cut], memory[cut:]) if piece]
+            copier.copy(_SLICE, chosen, pieces).result(_TIMEOUT)
+            assert _IS_NULL_GPU or torch.equal(host, torch.cat(pages)), "a store has the wrong bytes"
+    for on_gpu, expected in zip(layers, twin, strict=True):
+        assert torch.equal(on_gpu.tensor.cpu(), expected.tensor) or _IS_NULL_GPU, "a load has the wrong bytes"
+
+
+def check_busy_gpu() -> None:
+    """Check the copied bytes on a real GPU, in every layout and with the pages and batches of Llama-8B."""
+    staging = memoryview(mmap.mmap(-1, 32 << 20))
+    assert pin(staging, torch.device("cuda", 0))
+    blocks, page_bytes = 64, 64 << 10
+    for is_deterministic in (False, True):
+        _set_deterministic(is_deterministic)
+        for name, create in _LAYOUTS.items():
+            print(name, f"{is_deterministic=}")
+            _check_copies_against_a_twin(create(), _BLOCKS, staging)
+        llama = [Pages(_storage(blocks * page_bytes), 0, page_bytes, page_bytes) for _ in range(32)]
+        _check_copies_against_a_twin(llama, blocks, staging)
 
 
 if __name__ == "__main__":

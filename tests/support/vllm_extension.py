@@ -1,6 +1,8 @@
-"""A vLLM worker extension that damages KV after the gateway's verification, and trims the heap."""
+"""A vLLM worker extension that injects faults into restores, and trims the heap."""
 
 import ctypes
+import os
+import signal
 from collections.abc import Callable
 from unittest.mock import patch
 
@@ -37,6 +39,20 @@ class Extension:
     def corrupt_states(self) -> None:
         """Clear the recurrent states, whenever they are read."""
         _fill(lambda group, _: group.kind is Kind.STATE, 0)
+
+    def corrupt_chunk(self, kind: str, chunk_end: str) -> None:
+        """Clear the chunk that ends at this token in the groups of one `Kind`, whenever it is read."""
+        _fill(lambda group, chunk: group.kind is Kind[kind] and chunk.end == int(chunk_end), 0)
+
+    def kill_at_next_copy(self, pid: str) -> None:
+        """Kill the gateway when the next load has read its first batch."""
+
+        async def copy(buffers: Buffers, batch: Batch, buffer: memoryview, after: Fence) -> bool:
+            patch.stopall()
+            os.kill(int(pid), signal.SIGKILL)
+            return await _copy(buffers, batch, buffer, after)
+
+        patch.object(Buffers, "copy", copy).start()
 
     def repair_restores(self) -> None:
         patch.stopall()

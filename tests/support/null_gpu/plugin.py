@@ -49,6 +49,13 @@ def _skip_indexer_kernels() -> None:
     sys.modules["vllm.models.deepseek_v32.nvidia.ops.fused_q_cutedsl"] = unsupported
 
 
+def _skip_batched_copies() -> None:
+    """Replace the copies of vLLM's simple CPU cache, which need the package cuda-bindings."""
+    from vllm.v1.simple_kv_offload import cuda_mem_ops  # noqa: PLC0415
+
+    cuda_mem_ops._resolve_batch_memcpy = lambda: (lambda *_: 0, 1)
+
+
 def _sample_a_constant_token() -> None:
     """Let each request that has finished its prompt sample `_SAMPLED_TOKEN`, with a probability of 1."""
     from vllm.v1.worker.gpu.model_runner import AsyncOutput, GPUModelRunner  # noqa: PLC0415
@@ -78,4 +85,5 @@ def _sample_a_constant_token() -> None:
 def install() -> None:
     _skip_triton_kernels()
     _skip_indexer_kernels()
+    _skip_batched_copies()
     _sample_a_constant_token()

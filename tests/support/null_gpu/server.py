@@ -35,17 +35,18 @@ VARIABLES = {
 }
 # These flags turn off only features that the null GPU cannot run. In particular, vLLM still chooses all sizes
 # and its KV cache.
-_FLAGS = (
-    "--enable-prompt-tokens-details",
-    # The checkpoints have no tokenizer, and lack most weights.
-    "--skip-tokenizer-init",
-    "--return-tokens-as-token-ids",
-    "--model-loader-extra-config=" + json.dumps({"enable_weights_track": False}),
+FLAGS = (
     # These features compile kernels or share device memory between processes.
     "--compilation-config=" + json.dumps({"mode": 0}),
     "--kernel-config=" + json.dumps({"enable_jit_warmup": False, "enable_cutedsl_warmup": False}),
     "--gdn-prefill-backend=triton",
     "--disable-custom-all-reduce",
+)
+# The checkpoints of `write_checkpoint` have no tokenizer, and lack most weights.
+_CHECKPOINT_FLAGS = (
+    "--skip-tokenizer-init",
+    "--return-tokens-as-token-ids",
+    "--model-loader-extra-config=" + json.dumps({"enable_weights_track": False}),
 )
 
 
@@ -81,7 +82,8 @@ class NullGpuServer(VllmProcess):
                 gateway,
                 *(word for option in options for word in ("--option", option)),
             ),
-            *(CUDA_ENVIRONMENT / "bin/vllm", "serve", model, *_FLAGS, *flags),
+            *(CUDA_ENVIRONMENT / "bin/vllm", "serve", model, "--enable-prompt-tokens-details"),
+            *(*FLAGS, *_CHECKPOINT_FLAGS, *flags),
         ]
         super().__init__(model.name, command, folder)
 
