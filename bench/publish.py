@@ -10,8 +10,10 @@ from pathlib import Path
 
 from bench.agents import report as agents_report
 from bench.failures import report
+from bench.gpu import comparison
+from bench.restores import TTFT
 from bench.results import REPO_ROOT, Result
-from bench.suites import peers_disk, size
+from bench.suites import gpu, peers_disk, size
 
 PAGE = REPO_ROOT / "docs/reference/benchmarks.md"
 # These benchmarks help to profile a change, but inform no decision of a user.
@@ -27,6 +29,7 @@ _RENDERERS = {
 # The tables that the manual shows of these benchmarks. The raw data has all of them.
 _TABLES = {
     "encryption": ["dataplane CPU s/GB"],
+    "gpu": [gpu.LIMITS, TTFT, comparison.DECODING, comparison.NEW_PROMPTS, comparison.CONVERSATIONS],
     "restore": ["GB/s", "CPU s/GB"],
     "serving": ["two replicas"],
     "shared-prefix": ["seconds"],
@@ -67,7 +70,7 @@ def _section(name: str, docs: Path) -> str:
         body = "\n\n".join(map(result.table, _TABLES[name]))
     else:
         body = _RENDERERS.get(name, Result.markdown)(result)
-    caption = "{started:.10}, {cores} cores of {cpu}"
+    caption = "{started:.10}, {cores} cores of {cpu}" + (", one {gpu}" if "gpu" in result.machine else "")
     return f"\n{body}\n\n[Raw data](../benchmarks/{name}.json): {caption.format(**result.machine)}."
 
 

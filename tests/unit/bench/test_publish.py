@@ -50,12 +50,12 @@ def test_only_full_runs_are_published(tmp_path: Path, kind: str) -> None:
 
 def test_every_benchmark_and_every_committed_result_has_a_table() -> None:
     names = {path.stem for path in (REPO_ROOT / "docs/benchmarks").iterdir()}
-    assert set(re.findall(r"<!-- benchmark (\S+) -->", PAGE.read_text())) == names
-    assert names == SUITES.keys() - UNPUBLISHED
+    tables = set(re.findall(r"<!-- benchmark (\S+) -->", PAGE.read_text()))
+    assert tables == names | {"gpu"} == SUITES.keys() - UNPUBLISHED
 
 
-def test_all_results_come_from_one_kind_of_machine() -> None:
-    machines = [committed(name).machine for name in SUITES.keys() - UNPUBLISHED]
+def test_all_results_without_a_gpu_come_from_one_kind_of_machine() -> None:
+    machines = [committed(name).machine for name in SUITES.keys() - {*UNPUBLISHED, "gpu"}]
     assert len({(machine["cpu"], machine["cores"], machine["kernel"]) for machine in machines}) == 1
 
 

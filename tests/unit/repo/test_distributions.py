@@ -115,6 +115,6 @@ def test_description_is_right_on_an_index(folder: Path) -> None:
 
 @pytest.mark.programs("ldd")
 def test_server_loads_no_libstdcxx_from_the_library_path() -> None:
-    programs = [Path(sys.executable).with_name(name) for name in NATIVE_PROGRAMS]
+    programs = [REPO_ROOT / name for name in NATIVE_PROGRAMS]
     (module,) = REPO_ROOT.glob(f"dataplane/_native.cpython-3{sys.version_info.minor}-*.so")
     assert "libstdc++" not in subprocess.check_output(["ldd", module, *programs], text=True, timeout=60)
