@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import shlex
+import signal
 import socket
 import struct
 import uuid
@@ -46,6 +47,11 @@ _FLAGS = (
 )
 _PROBE_TOKENS = 2048
 _PEER_CREDENTIALS = struct.Struct("3i")
+
+
+def allow_interrupts() -> None:
+    """Let tools/gpu stop this process with SIGINT, which the background job of a script ignores."""
+    signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 class Engine(VllmProcess):

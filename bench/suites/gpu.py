@@ -16,7 +16,7 @@ import psutil
 
 from bench.gpu import models
 from bench.gpu.comparison import TRANSFER, Comparison
-from bench.gpu.engine import IS_REHEARSAL, LOGS
+from bench.gpu.engine import IS_REHEARSAL, LOGS, allow_interrupts
 from bench.gpu.systems import TITLES, Sizes, start_system
 from bench.options import Options
 from bench.restores import DRIVE, MEMORY
@@ -44,6 +44,7 @@ def run(options: Options, result: Result) -> None:
     """
     names = options.select_systems(TITLES)
     require(options.quick or not IS_REHEARSAL, "the null GPU's times mean nothing; add --quick")
+    allow_interrupts()
     sizes = _QUICK if options.quick else _FULL
     started = time.monotonic()
 

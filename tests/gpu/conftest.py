@@ -7,12 +7,17 @@ from pathlib import Path
 import psutil
 import pytest
 
+from bench.gpu.engine import allow_interrupts
 from bench.gpu.models import run_python
 from tests.gpu.served_models import CASES, ServedModel
 from tests.support.engine_testbed import assert_no_exception
 
 _CORES_PER_ENGINE = 2
 _HOST_BYTES_PER_ENGINE = 6 << 30
+
+
+def pytest_configure() -> None:
+    allow_interrupts()
 
 
 def gpu_bytes() -> int:
@@ -43,7 +48,7 @@ def running(request: pytest.FixtureRequest) -> Iterator[ServedModel]:
 
 @pytest.fixture
 def served(running: ServedModel) -> Iterator[ServedModel]:
-    """The engine of the test's case. The fixture `running` is the same without a check of the log."""
+    """The engine of the test's case, whose log must have no exception of akv after the test."""
     start = len(running.engine.read_log())
     yield running
     assert_no_exception(running.engine.read_log()[start:])
