@@ -87,7 +87,8 @@ def assert_serves_an_engine(akv: list[str | Path], folder: Path, **variables: st
     environment = clean_environment() | variables | {"PYTHONPATH": paths, "XDG_CACHE_HOME": str(folder)}
     with Program([*akv, "serve", "--dir", folder / "s", "--capacity", "64M"], env=environment) as server:
         advice = server.wait_line(" verify", START_TIMEOUT, after=START)
-        printed_akv = shlex.split(advice)[:-1]
+        # A launcher such as `uv run` has a PATH of its own, for which the advice holds.
+        printed_akv = [*akv[:-1], *shlex.split(advice)[:-1]]
         assert COMMIT in output_of([*printed_akv, "--version"], folder, **environment)
         output = output_of([*akv, "run", "--dir", folder / "s", engine, "serve", "M"], folder, **environment)
         report = json.loads(output)
