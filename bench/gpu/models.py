@@ -100,7 +100,8 @@ QWEN3_NEXT = Model(
         "linear_num_key_heads": 8,
         "linear_num_value_heads": 16,
         "num_experts": 8,
-        "num_experts_per_tok": 2,
+        # Each token uses all experts. A choice among random ones would amplify rounding into noise.
+        "num_experts_per_tok": 8,
         "moe_intermediate_size": 256,
         "shared_expert_intermediate_size": 256,
     },
