@@ -98,7 +98,7 @@ class Result(BaseModel):
     def _cell(self, values: list[float] | None) -> str:
         if not values:
             return ""
-        median, lowest, highest = map(_format_sample, (statistics.median(values), min(values), max(values)))
+        median, lowest, highest = map(format_sample, (statistics.median(values), min(values), max(values)))
         return f"{median} ({lowest} to {highest})" if self.shows_ranges and lowest != highest else median
 
 
@@ -118,5 +118,5 @@ def format_number(value: float) -> str:
     return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
 
 
-def _format_sample(value: float) -> str:
+def format_sample(value: float) -> str:
     return f"{value:,.0f}" if value >= 100 else f"{value:.2f}"

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
-from statistics import fmean
+from statistics import median
 
 import pytest
 
 from bench.__main__ import SUITES
-from bench.agents import setups
+from bench.gpu.comparison import CONVERSATIONS, NEW_PROMPTS
+from bench.gpu.systems import AKV, CPU_TIER, FS_TIER, NO_CACHE, SIMPLE_CPU
 from bench.publish import PAGE, UNPUBLISHED, publish, render_page
-from bench.results import Result
+from bench.restores import TTFT
+from bench.results import Result, format_sample
 from bench.suites.size import SAVED
 from tests.support.paths import REPO_ROOT
 
@@ -50,8 +52,8 @@ def test_only_full_runs_are_published(tmp_path: Path, kind: str) -> None:
 
 def test_every_benchmark_and_every_committed_result_has_a_table() -> None:
     names = {path.stem for path in (REPO_ROOT / "docs/benchmarks").iterdir()}
-    tables = set(re.findall(r"<!-- benchmark (\S+) -->", PAGE.read_text()))
-    assert tables == names | {"gpu"} == SUITES.keys() - UNPUBLISHED
+    assert set(re.findall(r"<!-- benchmark (\S+) -->", PAGE.read_text())) == names
+    assert names == SUITES.keys() - UNPUBLISHED
 
 
 def test_all_results_without_a_gpu_come_from_one_kind_of_machine() -> None:
@@ -77,16 +79,23 @@ def test_plot_is_reproducible(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("title", "case"),
+    ("title", "table", "row"),
     [
-        ("1 TiB of memory, 8 drives", "one-server"),
-        ("1 TiB of memory, 1 drive", "70b-1d"),
-        ("256 GiB of memory, 1 drive", "70b-256"),
-        ("1 TiB of memory, a network volume", "70b-net"),
+        ("First token of 32,768 tokens in memory, ms", TTFT, "hit from memory, 32,768 tokens"),
+        ("First token of 8,192 tokens on the drive, ms", TTFT, "hit from the drive, 8,192 tokens"),
+        ("First token of 32,768 tokens on the drive, ms", TTFT, "hit from the drive, 32,768 tokens"),
+        ("New prompts, tokens/s", NEW_PROMPTS, "tokens/s"),
+        ("Conversations that overflow the GPU, requests/s", CONVERSATIONS, "requests/s"),
+        ("Busy cores during those conversations", CONVERSATIONS, "busy cores"),
     ],
 )
-def test_readme_shows_the_committed_request_rates(title: str, case: str) -> None:
-    rates = committed("agents").samples[setups.REQUESTS][case]
-    means = {system: fmean(rates[name]) for system, name in setups.SYSTEMS.items() if name in rates}
-    best_rival = max(mean for system, mean in means.items() if system in setups.RIVALS)
-    assert f"| {title} | {best_rival:.2f} | {means[setups.AKV]:.2f} | {means[setups.IDEAL]:.2f} |" in README
+def test_readme_shows_the_committed_figures_of_the_gpu(title: str, table: str, row: str) -> None:
+    result = committed("gpu")
+    rows = result.samples[table]
+    # Without a cache, every hit is a miss.
+    no_cache = median(rows[re.sub("hit from [a-z ]+", "miss", row)][NO_CACHE])
+    rivals = [median(rows[row][name]) for name in (CPU_TIER, SIMPLE_CPU, FS_TIER) if name in rows[row]]
+    best_rival = max(rivals) if row.endswith("/s") else min(rivals)
+    cells = map(format_sample, (no_cache, best_rival, median(rows[row][AKV])))
+    assert f"| {title} | {' | '.join(cells)} |" in README
+    assert result.machine["gpu"] in README
