@@ -138,9 +138,12 @@ def test_store_restart_restore_and_burst(
     gateway: Path, tmp_path: Path, model: str, gpu_count: int, chunk_tokens: int
 ) -> None:
     checkpoint = write_checkpoint(model, tmp_path)
-    with NullGpuServer(
-        checkpoint, gateway, tmp_path, f"--tensor-parallel-size={gpu_count}", options=_ALWAYS_LOAD
-    ) as server:
+    flags = [f"--tensor-parallel-size={gpu_count}"]
+    if model == "deepseek-v3":
+        # With 32 splits, a step of 512 tokens takes 2 GiB that vLLM has not measured. Depending on the
+        # fragmentation after the burst, vLLM then runs out of memory, also without akv.
+        flags.append("--attention-config.flash_attn_max_num_splits_for_cuda_graph=8")
+    with NullGpuServer(checkpoint, gateway, tmp_path, *flags, options=_ALWAYS_LOAD) as server:
         server.wait_ready()
         prompts = store_prompts(server)
         assert_healthy(server, gpu_count)

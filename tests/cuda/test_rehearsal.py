@@ -13,11 +13,14 @@ from bench.results import Result
 from tests.support.null_gpu.server import CUDA_ENVIRONMENT, FLAGS, VARIABLES
 from tests.support.paths import REPO_ROOT
 
+# For FP8 KV, vLLM would choose FlashAttention 4, which compiles its kernels.
+_FLASH_ATTENTION_3 = "--attention-config.flash_attn_version=3"
+
 
 def rehearse(folder: Path, *arguments: str) -> None:
     (folder / "counters").mkdir()
     variables = VARIABLES | {
-        "ENGINE_FLAGS": shlex.join(FLAGS),
+        "ENGINE_FLAGS": shlex.join([*FLAGS, _FLASH_ATTENTION_3]),
         "LOGS": folder,
         "NULL_GPU_COUNTERS": folder / "counters",
         "PATH": f"{CUDA_ENVIRONMENT / 'bin'}:{os.environ['PATH']}",
