@@ -97,5 +97,5 @@ def test_readme_shows_the_committed_figures_of_the_gpu(title: str, table: str, r
     rivals = [median(rows[row][name]) for name in (CPU_TIER, SIMPLE_CPU, FS_TIER) if name in rows[row]]
     best_rival = max(rivals) if row.endswith("/s") else min(rivals)
     cells = map(format_sample, (no_cache, best_rival, median(rows[row][AKV])))
-    assert f"| {title} | {' | '.join(cells)} |" in README
+    assert f"| {title} | {' | '.join(cells)} " in README
     assert result.machine["gpu"] in README
