@@ -89,7 +89,8 @@ def assert_serves_an_engine(akv: list[str | Path], folder: Path, **variables: st
         advice = server.wait_line(" verify", START_TIMEOUT, after=START)
         # A launcher such as `uv run` has a PATH of its own, for which the advice holds.
         printed_akv = [*akv[:-1], *shlex.split(advice)[:-1]]
-        assert COMMIT in output_of([*printed_akv, "--version"], folder, **environment)
+        version = output_of([*akv, "--version"], folder, **environment)
+        assert output_of([*printed_akv, "--version"], folder, **environment) == version
         output = output_of([*akv, "run", "--dir", folder / "s", engine, "serve", "M"], folder, **environment)
         report = json.loads(output)
         assert report["plugins"] == ["akv_client.plugins:observe_vllm"]
