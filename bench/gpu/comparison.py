@@ -26,7 +26,7 @@ FROM_DRIVE = "read from the drive, % of the prompt"
 TRANSFER = "transfer alone"
 
 _LENGTHS = (512, 2048, 8192, 32_768, 65_536)
-# A longer miss is timed only once, because its time hardly varies, and its store takes many seconds.
+# A longer miss is timed only once, because a long prefill hardly varies, and takes seconds to store.
 _MAX_REPEATED_MISS = 8192
 _LENGTHS_BESIDE_USERS = (32_768, 8192)
 _MIN_TOKENS = 256

@@ -115,7 +115,7 @@ def _describe(result: Result, limits: Mapping[str, Any], sizes: Sizes) -> None:
 
 
 def _sort_columns(result: Result) -> None:
-    """Put the systems into a fixed order, since they have taken their turns in a random one."""
+    """Sort each row's columns, which were recorded in the random order of the systems' turns."""
     order = ["measured", *TITLES.values(), TRANSFER]
     for table in result.samples.values():
         for name, row in table.items():

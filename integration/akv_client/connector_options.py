@@ -21,7 +21,7 @@ DEFAULT_CHECKPOINT_INTERVAL = 1024
 VLLM_STAGING_BYTES = 512 << 20
 """The default of `staging_bytes` in each of vLLM's workers."""
 STOP_SECONDS = 20
-"""The longest that vLLM waits for its last stores when it stops. Kubernetes by default kills after 30 s."""
+"""The deadline for a stopping engine's last stores. Kubernetes by default kills a pod after 30 s."""
 
 _SECRET_BYTES = 32
 _MAX_SECRET_FILE_CHARACTERS = 4096

@@ -90,8 +90,8 @@ VLLM = Engine(
     subcommands=("serve", "run-batch"),
     modules=("vllm.entrypoints.openai.api_server", "vllm.entrypoints.cli.main", "dynamo.vllm"),
     check_options=parse_options,
-    # Without a timeout, vLLM kills its engine's process as soon as it stops, and so loses the last stores.
-    # With one, that process exits when its requests and stores have finished.
+    # Without a timeout, a stop kills vLLM's engine core at once, which loses the last stores.
+    # With a timeout, the engine core first finishes its requests and stores.
     defaults=(("--shutdown-timeout", str(STOP_SECONDS)),),
     conflicts=(
         Conflict("--prefix-caching-hash-algo", "use sha256, whose hashes do not collide", value="xxhash.*"),
