@@ -254,8 +254,8 @@ class Dataplane:
     def incompatible_clients(self) -> list[IncompatibleClient]:
         """Return the clients refused as incompatible in the last minute: at most 8, one per namespace."""
 
-    def set_memory_tier_size(self, size: int) -> None:
-        """Set the memory tier's capacity in bytes, without blocking.
+    def set_memory_tier_size(self, size: int, max_reserve: int) -> None:
+        """Set the memory tier's capacity and the most of it that may be ready pages. Does not block.
 
         Call this about once a second, because it also starts a search for reclaimed pages.
         """

@@ -165,7 +165,7 @@ async def serve(source: ConfigSource, dataplane: Dataplane, tier: MemoryTierSize
                 history.run(),
                 NamespacePublisher(dataplane, generations, Path(config.state_dir)).run(),
                 source.watch(partial(_reload_secrets, dataplane)),
-                tier.follow(dataplane.set_memory_tier_size),
+                tier.follow(dataplane.counters, dataplane.set_memory_tier_size),
             ]
             if config.start_clean:
                 work.append(erase_cards(dataplane, {card.serial for card in config.storage_devices or ()}))

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
 from pathlib import Path
 
 from controlplane.base.files import read_or_empty
@@ -28,43 +29,72 @@ def cgroup_limit(root: Path, controller: str, v2_file: str, v1_file: str) -> int
 
 def memory_limit(root: Path = _ROOT) -> int | None:
     """Return the memory usage in bytes at which the kernel kills or throttles, or None if unlimited."""
-    limits = [
-        cgroup_limit(root, "memory", name, "memory.limit_in_bytes") for name in ("memory.max", "memory.high")
-    ]
-    return min((limit for limit in limits if limit is not None and limit < _NO_MEMORY_LIMIT), default=None)
+    return min((group.limit for group in _limited_groups(root)), default=None)
 
 
-def available_memory(root: Path = _ROOT) -> int | None:
-    """Return the least memory in bytes that the cgroup or an ancestor has left, or None without a limit.
+@dataclass(frozen=True, slots=True)
+class IdleMemory:
+    """The bytes that a host or a cgroup could give to a program.
 
-    Pages on the file LRU lists count as available, because the kernel reclaims them at the limit. Those lists
-    hold the page cache and pages marked with MADV_FREE, but no shared memory.
+    Attributes:
+        available: The free memory and the pages on the file LRU lists, which the kernel reclaims at the
+            limit. Those lists hold the page cache and pages marked with MADV_FREE, but no shared memory.
+        outside_working_set: The free memory and the inactive list. A kubelet evicts pods if this runs out.
+        lazily_freed: The pages that are marked with MADV_FREE.
+    """
+
+    available: int
+    outside_working_set: int
+    lazily_freed: int
+
+
+def idle_memory_of_cgroups(root: Path = _ROOT) -> list[IdleMemory]:
+    """Return the idle memory of this process's cgroup and of its ancestors, for those that have a limit.
 
     Raises:
         OSError, ValueError: A cgroup has a limit, but its usage is unreadable.
     """
-    amounts = [
-        _available_in(directory, ("memory.max", "memory.high"), "memory.current", "")
-        for directory in _directories(root, "")
-    ]
-    amounts += [
-        _available_in(directory, ("memory.limit_in_bytes",), "memory.usage_in_bytes", "total_")
-        for directory in _directories(root, "memory")
-    ]
-    return min((amount for amount in amounts if amount is not None), default=None)
+    return [group.idle_memory() for group in _limited_groups(root)]
 
 
-def _available_in(directory: Path, limit_files: Sequence[str], usage_file: str, prefix: str) -> int | None:
-    """`prefix` starts the names of those statistics in memory.stat that include the cgroup's descendants."""
-    texts = [read_or_empty(directory / name) for name in limit_files]
-    limit = min((int(text) for text in texts if text.isdecimal()), default=_NO_MEMORY_LIMIT)
-    if limit >= _NO_MEMORY_LIMIT:
-        return None
-    usage = int((directory / usage_file).read_text(encoding="ascii"))
-    statistics = dict(line.split() for line in read_or_empty(directory / "memory.stat").splitlines())
-    reclaimable = sum(int(statistics.get(prefix + name, 0)) for name in ("inactive_file", "active_file"))
-    # The kernel updates memory.stat later than the usage, so `reclaimable` may exceed `usage`.
-    return max(limit - max(usage - reclaimable, 0), 0)
+@dataclass(frozen=True, slots=True)
+class _LimitedGroup:
+    limit: int
+    usage_file: Path
+    statistics: Mapping[str, int]
+
+    def idle_memory(self) -> IdleMemory:
+        usage = int(self.usage_file.read_text(encoding="ascii"))
+        inactive = self._statistic("inactive_file", "total_inactive_file")
+        reclaimable = inactive + self._statistic("active_file", "total_active_file")
+        page_cache = self._statistic("file", "total_cache") - self._statistic("shmem", "total_shmem")
+        # The kernel updates memory.stat later than the usage, so `reclaimable` may exceed `usage`.
+        return IdleMemory(
+            available=max(self.limit - max(usage - reclaimable, 0), 0),
+            outside_working_set=max(self.limit - max(usage - inactive, 0), 0),
+            lazily_freed=max(reclaimable - page_cache, 0),
+        )
+
+    def _statistic(self, v2_name: str, v1_name: str) -> int:
+        """Both names include the cgroup's descendants, which `v2_name` would omit in version 1."""
+        return self.statistics.get(v1_name, self.statistics.get(v2_name, 0))
+
+
+def _limited_groups(root: Path) -> Iterator[_LimitedGroup]:
+    hierarchies = (
+        ("", ("memory.max", "memory.high"), "memory.current"),
+        ("memory", ("memory.limit_in_bytes",), "memory.usage_in_bytes"),
+    )
+    for controller, limit_files, usage_file in hierarchies:
+        for directory in _directories(root, controller):
+            lines = read_or_empty(directory / "memory.stat").splitlines()
+            statistics = {name: int(value) for name, value in map(str.split, lines)}
+            texts = [read_or_empty(directory / name) for name in limit_files]
+            limits = [int(text) for text in texts if text.isdecimal()]
+            # Only version 1 tells a container the limits of the ancestors that the container cannot see.
+            limits.append(statistics.get("hierarchical_memory_limit", _NO_MEMORY_LIMIT))
+            if min(limits) < _NO_MEMORY_LIMIT:
+                yield _LimitedGroup(min(limits), directory / usage_file, statistics)
 
 
 def cpu_limit(root: Path = _ROOT) -> float | None:

@@ -49,6 +49,12 @@ std::optional<std::uint64_t> cgroup_memory_limit(const std::filesystem::path& ro
   consider("", "memory.max");
   consider("", "memory.high");
   consider("memory", "memory.limit_in_bytes");
+  // Only version 1 tells a container the limits of the ancestors that the container cannot see.
+  std::ifstream statistics(root / "sys/fs/cgroup/memory/memory.stat");
+  std::uint64_t value = 0;
+  for (std::string name; statistics >> name >> value;) {
+    if (name == "hierarchical_memory_limit") lowest = std::min(lowest, value);
+  }
   return lowest < kNoMemoryLimit ? std::optional(lowest) : std::nullopt;
 }
 

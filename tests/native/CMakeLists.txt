@@ -39,6 +39,15 @@ target_include_directories(stub_verbs SYSTEM PRIVATE ${VERBS_INCLUDE_DIRS} ${RDM
 target_link_libraries(transport_tests PRIVATE stub_verbs)
 # The power-cut test observes what the store really writes and syncs.
 target_link_options(softcard_tests PRIVATE LINKER:--wrap=pwritev LINKER:--wrap=fdatasync)
+# The memory tier's tests and benchmark count its calls for pages, and run it on terabytes without pages.
+add_library(aged_tier OBJECT memory/aged_tier.cpp)
+target_include_directories(aged_tier PUBLIC ${CMAKE_CURRENT_SOURCE_DIR})
+target_compile_options(aged_tier PRIVATE -O2)
+target_link_libraries(aged_tier PUBLIC akv_memory)
+target_link_options(aged_tier INTERFACE LINKER:--wrap=madvise LINKER:--wrap=mincore)
+target_link_libraries(memory_tests PRIVATE aged_tier)
+add_executable(tier_bench EXCLUDE_FROM_ALL memory/tier_bench.cpp)
+target_link_libraries(tier_bench PRIVATE aged_tier)
 
 # Compiles the fuzz targets to catch API changes. Linking them needs Clang; see tools/fuzz.
 file(GLOB sources CONFIGURE_DEPENDS ${CMAKE_SOURCE_DIR}/tests/fuzz/*_fuzz.cpp)

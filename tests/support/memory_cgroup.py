@@ -9,25 +9,36 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.procs import wait_until
+
 
 @contextmanager
-def memory_cgroup(limit: int) -> Iterator[list[str]]:
-    """Yield the prefix of a command that runs in a child of this process's cgroup, within `limit` bytes."""
+def memory_cgroup(limit: int, parent: list[str] | None = None) -> Iterator[list[str]]:
+    """Yield the prefix of a command that runs within `limit` bytes, below `parent` or our own cgroup."""
     entries = [line.split(":", 2) for line in Path("/proc/self/cgroup").read_text().splitlines()]
     groups = {hierarchy: path.lstrip("/") for _, hierarchy, path in entries}
     hierarchy, limit_file = ("memory", "memory.limit_in_bytes") if "memory" in groups else ("", "memory.max")
-    directory = Path("/sys/fs/cgroup", hierarchy, groups[hierarchy], f"akv-test-{uuid.uuid4()}")
+    above = Path(parent[-1]).parent if parent else Path("/sys/fs/cgroup", hierarchy, groups[hierarchy])
+    directory = above / f"akv-test-{uuid.uuid4()}"
     with ExitStack() as cleanup:
         try:
             directory.mkdir()
             cleanup.callback(directory.rmdir)
+            # A gateway's memory keeper outlives the gateway.
+            cleanup.callback(
+                wait_until, lambda: not (directory / "cgroup.procs").read_text(), "an empty cgroup"
+            )
             (directory / limit_file).write_text(str(limit))
         except OSError as error:
             pytest.skip(f"cannot create a cgroup with a memory limit: {error}")
         yield ["sh", "-c", 'echo $$ > "$0" && exec "$@"', str(directory / "cgroup.procs")]
 
 
-def charged_shared_bytes(prefix: list[str]) -> int:
-    """Return the shared memory that is charged to the cgroup of a `prefix` from `memory_cgroup`."""
+def memory_statistics(prefix: list[str]) -> dict[str, int]:
+    """Return memory.stat of the cgroup of a `prefix` from `memory_cgroup`."""
     lines = Path(prefix[-1]).with_name("memory.stat").read_text().splitlines()
-    return int(dict(line.split() for line in lines)["shmem"])
+    return {name: int(value) for name, value in map(str.split, lines)}
+
+
+def charged_shared_bytes(prefix: list[str]) -> int:
+    return memory_statistics(prefix)["shmem"]

@@ -336,10 +336,10 @@ class GatewayConfig(ClusterClientSettings):
     memory_tier_size: Annotated[int | Literal["auto"], BeforeValidator(_memory_tier_size)] = Field(
         default="auto",
         description="Bytes of host memory for recent blocks, in front of the cards, or `off` (0). `auto` "
-        "follows three quarters of the memory that the host and the cgroup have available, and is off where "
-        "that could harm an engine. A size is capped by the available memory, if the kernel can take the "
-        "tier's pages back. The tier is outside `memory_limit`, and outside the shares into which "
-        "`akv serve` divides its cgroup's limit.",
+        "follows three quarters of the memory that the host and the cgroup have available beside other "
+        "tiers, and is off where that could harm an engine. A size is capped by the available memory, if the "
+        "kernel can take the tier's pages back. The tier is outside `memory_limit`, and outside the shares "
+        "into which `akv serve` divides its cgroup's limit.",
     )
     hugepages_size: int = Field(
         default=0,

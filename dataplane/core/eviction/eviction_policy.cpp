@@ -143,6 +143,24 @@ void EvictionPolicy::set_live_tag(std::uint32_t namespace_id, std::uint8_t tag, 
   }
 }
 
+// Only the largest active namespace loses values, so each of the others keeps up to `bytes` too.
+bool EvictionPolicy::fits_share(std::uint32_t namespace_id, std::uint64_t bytes, std::uint64_t room,
+                                Time now) const noexcept {
+  std::uint64_t needed = bytes;
+  for (const auto& [id, space] : namespaces_) {
+    if (id == namespace_id || now - space.last_use >= share_timeout_) continue;
+    std::uint64_t live_bytes = 0;
+    for (const auto& [tag, generation] : space.generations)
+      live_bytes += generation.retired_at ? 0 : generation.bytes;
+    needed += std::min(live_bytes, bytes);
+  }
+  return needed <= room;
+}
+
+std::uint64_t EvictionPolicy::hash(const nvme::KvKey& key) noexcept {
+  return mix(mix(short_key(key) ^ hash_seed()));
+}
+
 std::uint64_t EvictionPolicy::memory_bytes() const noexcept {
   std::uint64_t total = nodes_.size() * sizeof(Node) + buckets_.size() * sizeof(Handle);
   for (const auto& [id, space] : namespaces_) {
@@ -334,7 +352,7 @@ void EvictionPolicy::enqueue(Handle handle) {
 }
 
 EvictionPolicy::Handle& EvictionPolicy::bucket(const nvme::KvKey& key) noexcept {
-  return buckets_[mix(mix(short_key(key) ^ hash_seed())) & (buckets_.size() - 1)];
+  return buckets_[hash(key) & (buckets_.size() - 1)];
 }
 
 // Searches only the given namespace, so that a namespace cannot protect another namespace's values from

@@ -78,6 +78,13 @@ class EvictionPolicy {
   // Records that the values inserted so far were recovered from the drives, so their last use is unknown.
   void end_recovery() noexcept { age_meter_.set_recovered(position(clock_, tie_break_)); }
 
+  // Returns true if the namespace could keep `bytes` of new values among `room` bytes of contents, without
+  // taking from the fair share of another namespace.
+  [[nodiscard]] bool fits_share(std::uint32_t namespace_id, std::uint64_t bytes, std::uint64_t room,
+                                Time now) const noexcept;
+  // Hashes the ShortKey bytes of `key`, with a seed that no client knows.
+  [[nodiscard]] static std::uint64_t hash(const nvme::KvKey& key) noexcept;
+
   [[nodiscard]] std::optional<EvictionAge> eviction_age() const noexcept { return age_meter_.age(); }
   [[nodiscard]] std::uint64_t size() const noexcept { return size_; }
   [[nodiscard]] std::uint64_t memory_bytes() const noexcept;

@@ -106,8 +106,8 @@ class Dataplane {
   // The cards also get the names in `named`. Call it from one thread.
   void publish_namespaces(const std::set<std::string>& named, const std::set<std::string>& unnamed);
   // See memory::Tier::set_capacity(). Does nothing without Limits::has_memory_tier.
-  void set_memory_tier_size(std::uint64_t bytes) const {
-    if (shared_.memory_tier != nullptr) shared_.memory_tier->set_capacity(bytes);
+  void set_memory_tier_size(std::uint64_t bytes, std::uint64_t max_reserve) const {
+    if (shared_.memory_tier != nullptr) shared_.memory_tier->set_capacity(bytes, max_reserve);
   }
   // Sets the secret for new connections to cards. Existing connections stay open.
   void set_dhchap_secret(std::string secret) { config_.dhchap_secret.set(std::move(secret)); }

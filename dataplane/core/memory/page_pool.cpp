@@ -1,150 +1,234 @@
 #include "memory/page_pool.hpp"
 
+#include <sched.h>
 #include <sys/mman.h>
+#include <unistd.h>
 
 #include <algorithm>
-#include <array>
+#include <bit>
 #include <system_error>
+#include <thread>
 
-#include "base/huge_pages.hpp"
-#include "base/page_size.hpp"
 #include "base/process_memory.hpp"
 
 namespace akv::memory {
 namespace {
 
 constexpr std::size_t kMinMappingBytes = std::size_t{256} << 20U;
+// Starting a thread takes about as long as faulting in one huge page.
+constexpr std::size_t kPagesPerThread = 8;
+constexpr std::uint32_t kAllBlocks = ~std::uint32_t{0};
+static_assert(std::popcount(kAllBlocks) == kBlocksPerHugePage);
 
-void advise(Extent extent, int advice) noexcept {
-  ::madvise(extent.data(), extent.size(), advice);
+struct Run {
+  std::size_t first{0};
+  std::size_t length{0};
+};
+
+Run longest_run(std::uint32_t blocks) noexcept {
+  Run run;
+  for (; blocks != 0; blocks &= blocks >> 1U) {
+    run.first = static_cast<std::size_t>(std::countr_zero(blocks));
+    ++run.length;
+  }
+  return run;
 }
 
-// Faults in the first huge page of `range`. Huge pages are enabled only during the fault. Otherwise
-// khugepaged would later copy small pages into a huge page, which the kernel may not reclaim.
-//
-// Advice for a part of a mapping splits the mapping. The kernel joins the parts again only if they have the
-// same flags and the same anon_vma, which it assigns at the first write. `range` must therefore be the whole
-// mapping in the first call for that mapping.
-void fault_in(Extent range) noexcept {
-  advise(range, MADV_HUGEPAGE);
-  for (std::size_t offset = 0; offset < kHugePageBytes; offset += page_size())
-    range[offset] = std::byte{1};
-  advise(range, MADV_NOHUGEPAGE);
-  mark_reclaimable(range.first(kHugePageBytes));
+Extent extent_of(std::byte* page, Run run) noexcept {
+  return {page + run.first * kBlockBytes, run.length * kBlockBytes};
 }
 
-std::int64_t signed_size(Extent extent) noexcept {
-  return static_cast<std::int64_t>(extent.size());
+std::uint32_t blocks_of(const PagePool::Piece& piece) noexcept {
+  const auto first = static_cast<std::size_t>(piece.bytes.data() - piece.page->start) / kBlockBytes;
+  return kAllBlocks >> (kBlocksPerHugePage - piece.bytes.size() / kBlockBytes) << first;
+}
+
+std::uint64_t bytes_of(std::uint32_t blocks) noexcept {
+  return static_cast<std::uint64_t>(std::popcount(blocks)) * kBlockBytes;
+}
+
+std::size_t usable_cores() noexcept {
+  cpu_set_t cores{};
+  ::sched_getaffinity(::getpid(), sizeof cores, &cores);
+  return static_cast<std::size_t>(CPU_COUNT(&cores));
 }
 
 }  // namespace
 
-bool is_resident(Extent extent) noexcept {
-  std::array<unsigned char, 4096> flags;
-  while (!extent.empty()) {
-    const std::size_t pages = std::min(flags.size(), extent.size() / page_size());
-    // If the call fails, assume that the pages exist. The checksum of a read still detects their loss.
-    if (::mincore(extent.data(), pages * page_size(), flags.data()) != 0) return true;
-    if (std::ranges::count(std::span(flags).first(pages), 0) != 0) return false;
-    extent = extent.subspan(pages * page_size());
-  }
-  return true;
-}
-
-// Marks whole huge pages, because the kernel splits a huge page of which only a part is marked. The range
-// may include blocks that another thread is writing, which is safe, because every read is verified.
-void mark_reclaimable(Extent extent) noexcept {
-  const std::size_t head = reinterpret_cast<std::uintptr_t>(extent.data()) % kHugePageBytes;
-  const std::size_t huge_pages = (head + extent.size() + kHugePageBytes - 1) / kHugePageBytes;
-  advise({extent.data() - head, huge_pages * kHugePageBytes}, MADV_FREE);
-}
-
-// A single block that is not cold keeps grow() from reusing its huge page, so an aged pool may map up to
+// A single block of a value keeps grow() from reusing a draining huge page, so an aged pool may map up to
 // kBlocksPerHugePage times the memory that it holds. Each mapping therefore adds a fixed fraction, which
 // makes the number of mappings logarithmic in the pool's size.
 std::size_t next_mapping_bytes(std::size_t mapped_bytes) noexcept {
-  constexpr std::size_t kBlocksPerHugePage = kHugePageBytes / kBlockBytes;
   const std::size_t huge_pages = mapped_bytes / kHugePageBytes / kBlocksPerHugePage;
   return std::max(kMinMappingBytes, huge_pages * kHugePageBytes);
 }
 
 PagePool::~PagePool() {
-  exclude_from_heap(-static_cast<std::int64_t>(ready_.bytes()));
+  exclude_from_heap(-static_cast<std::int64_t>(ready_bytes()));
   for (const Extent mapping : mappings_)
     ::munmap(mapping.data(), mapping.size());
 }
 
-std::vector<Extent> PagePool::take(std::size_t bytes) {
-  std::vector<Extent> extents;
+std::vector<PagePool::Piece> PagePool::take(std::size_t bytes) {
+  std::vector<Piece> pieces;
   const std::lock_guard lock(mutex_);
-  if (ready_.bytes() < bytes) return extents;
-  used_bytes_ += bytes;
-  for (std::size_t missing = bytes; missing != 0; missing -= extents.back().size())
-    extents.push_back(ready_.take(missing));
-  return extents;
+  if (ready_bytes_ < bytes) return pieces;
+  for (std::size_t missing = bytes / kBlockBytes; missing != 0;) {
+    const auto page = best_fit(missing).begin();
+    Run run = longest_run(page->free);
+    run.length = std::min(run.length, missing);
+    missing -= run.length;
+    used_bytes_ += run.length * kBlockBytes;
+    const Blocks blocks = blocks_of(pieces.emplace_back(Piece{extent_of(page->start, run), page}));
+    update(page, {.busy = page->busy | blocks, .free = page->free & ~blocks});
+  }
+  return pieces;
 }
 
-bool PagePool::give_back(std::span<const Extent> extents) {
-  bool is_intact = true;
-  for (const Extent extent : extents) {
-    const bool has_pages = is_resident(extent);
-    if (!has_pages) {
-      is_intact = false;
-      exclude_from_heap(-signed_size(extent));
-    }
+void PagePool::give_back(std::span<const Piece> pieces) {
+  for (const Piece& piece : pieces) {
+    const bool is_reclaimed = !is_resident(piece.bytes);
+    const Blocks blocks = blocks_of(piece);
     const std::lock_guard lock(mutex_);
-    (has_pages ? ready_ : cold_).add(extent);
-    used_bytes_ -= extent.size();
+    const HugePage& page = *piece.page;
+    used_bytes_ -= piece.bytes.size();
+    update(piece.page, {.busy = page.busy & ~blocks,
+                        .free = page.free | blocks,
+                        .is_draining = page.is_draining || is_reclaimed});
   }
-  return is_intact;
 }
 
-// Faults in only huge pages that are entirely cold. A fault in any other huge page would give zeroed pages to
-// the values that the kernel has reclaimed from it, and is_resident() could no longer detect their loss.
-bool PagePool::grow() {
+bool PagePool::drop_reclaimed_run() {
   std::unique_lock lock(mutex_);
-  Extent range = cold_.take_huge_page();
+  if (ready_bytes_ == 0) return false;
+  const auto page = best_fit(kBlocksPerHugePage).begin();
+  const Extent run = extent_of(page->start, longest_run(page->free));
   lock.unlock();
-  if (range.empty()) range = add_mapping();
-  if (range.empty()) return false;
-  fault_in(range);
-  const Extent huge_page = range.first(kHugePageBytes);
-  exclude_from_heap(signed_size(huge_page));
+  if (is_resident(run)) return false;
   lock.lock();
-  ready_.add(huge_page);
-  if (range.size() > kHugePageBytes) cold_.add(range.subspan(kHugePageBytes));
+  update(page, {.busy = page->busy, .free = page->free, .is_draining = true});
   return true;
 }
 
-// Without MAP_NORESERVE, the kernel would refuse a mapping that is larger than the host's memory.
-Extent PagePool::add_mapping() {
-  try {
-    const std::size_t bytes = next_mapping_bytes(mapped_bytes_);
-    mappings_.push_back(map_for_huge_pages(bytes, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0));
-  } catch (const std::system_error&) {
-    return {};
+bool PagePool::grow(std::uint64_t bytes) {
+  const std::size_t count = std::min<std::uint64_t>(bytes / kHugePageBytes, pages_per_call());
+  std::vector<Piece> pieces;
+  while (pieces.size() < count) {
+    std::unique_lock lock(mutex_);
+    if (cold_.empty() && untouched_.empty()) {
+      lock.unlock();
+      if (add_mapping()) continue;
+      break;
+    }
+    if (cold_.empty()) {
+      cold_.push_back({.start = untouched_.data()});
+      untouched_ = untouched_.subspan(kHugePageBytes);
+    }
+    const auto page = cold_.begin();
+    update(page, {.busy = kAllBlocks});
+    pieces.push_back({{page->start, kHugePageBytes}, page});
   }
-  const Extent mapping = mappings_.back();
-  mapped_bytes_ += mapping.size();
-  advise(mapping, MADV_DONTDUMP);
-  advise(mapping, MADV_DONTFORK);
-  return mapping;
+  // No fault is running during these two loops, so they delay neither the faults nor the lookups.
+  for (const Piece& piece : pieces)
+    allow_huge_pages(piece.bytes, true);
+  in_parallel(pieces, fault_in);
+  for (const Piece& piece : pieces)
+    allow_huge_pages(piece.bytes, false);
+  exclude_from_heap(static_cast<std::int64_t>(pieces.size() * kHugePageBytes));
+  for (const Piece& piece : pieces) {
+    const std::lock_guard lock(mutex_);
+    update(piece.page, {.free = kAllBlocks});
+  }
+  return !pieces.empty();
 }
 
-bool PagePool::shrink() {
-  std::unique_lock lock(mutex_);
-  const Extent huge_page = ready_.take_huge_page();
-  if (huge_page.empty()) return false;
-  cold_.add(huge_page);
-  lock.unlock();
-  advise(huge_page, MADV_DONTNEED);
-  exclude_from_heap(-signed_size(huge_page));
+// The longest runs go first, so that as few huge pages as possible have to drain.
+bool PagePool::shrink(std::uint64_t bytes) {
+  std::vector<Piece> pieces;
+  while (pieces.size() < pages_per_call()) {
+    const std::lock_guard lock(mutex_);
+    if (to_release_.empty()) {
+      if (bytes == 0 || ready_bytes_ == 0) break;
+      const auto page = best_fit(kBlocksPerHugePage).begin();
+      bytes -= std::min(bytes, bytes_of(page->free));
+      update(page, {.busy = page->busy, .free = page->free, .is_draining = true});
+    }
+    const auto page = to_release_.begin();
+    const Extent run = extent_of(page->start, longest_run(page->free));
+    const Blocks blocks = blocks_of(pieces.emplace_back(Piece{run, page}));
+    update(page, {.busy = page->busy | blocks, .free = page->free & ~blocks, .is_draining = true});
+  }
+  in_parallel(pieces, release_pages);
+  for (const Piece& piece : pieces) {
+    exclude_from_heap(-static_cast<std::int64_t>(piece.bytes.size()));
+    const std::lock_guard lock(mutex_);
+    const HugePage& page = *piece.page;
+    update(piece.page, {.busy = page.busy & ~blocks_of(piece), .free = page.free, .is_draining = true});
+  }
+  return !pieces.empty();
+}
+
+PagePool::HugePages& PagePool::list_of(const HugePage& page) noexcept {
+  if (page.free == 0 && page.busy == 0) return cold_;
+  if (page.free != 0 && page.is_draining) return to_release_;
+  return by_ready_run_[longest_run(page.free).length];
+}
+
+PagePool::HugePages& PagePool::best_fit(std::size_t blocks) noexcept {
+  std::size_t best = 0;
+  for (std::size_t length = 1; length <= kBlocksPerHugePage && best < blocks; ++length) {
+    if (!by_ready_run_[length].empty()) best = length;
+  }
+  return by_ready_run_[best];
+}
+
+// Leaves `start` alone, which is read without the lock.
+void PagePool::update(HugePages::iterator page, HugePage state) noexcept {
+  const auto ready = [](const HugePage& each) { return each.is_draining ? 0 : bytes_of(each.free); };
+  HugePages& target = list_of(state);
+  target.splice(target.end(), list_of(*page), page);
+  ready_bytes_ += ready(state) - ready(*page);
+  held_bytes_ = used_bytes_ + ready_bytes_;
+  page->busy = state.busy;
+  page->free = state.free;
+  page->is_draining = state.is_draining;
+}
+
+// Returns false if the process may map no more memory.
+bool PagePool::add_mapping() {
+  try {
+    untouched_ = map_pages(next_mapping_bytes(mapped_bytes_));
+  } catch (const std::system_error&) {
+    return false;
+  }
+  numa_.interleave(untouched_);
+  mappings_.push_back(untouched_);
+  mapped_bytes_ += untouched_.size();
   return true;
 }
 
-std::uint64_t PagePool::ready_bytes() const {
-  const std::lock_guard lock(mutex_);
-  return ready_.bytes();
+std::size_t PagePool::pages_per_call() const noexcept {
+  return threads_ * kPagesPerThread;
+}
+
+// The further behind the caller is, the more pieces it brings, and the more threads work on them.
+void PagePool::in_parallel(std::span<const Piece> pieces, void (*work)(Extent)) {
+  if (pieces.empty()) return;
+  std::atomic<std::size_t> next{0};
+  const auto take_turns = [&] {
+    numa_.place_thread();
+    for (std::size_t index = next++; index < pieces.size(); index = next++)
+      work(pieces[index].bytes);
+  };
+  const std::size_t wanted = std::min(pieces.size() / kPagesPerThread, usable_cores());
+  std::vector<std::jthread> helpers;
+  try {
+    while (helpers.size() + 1 < wanted)
+      helpers.emplace_back(take_turns);
+  } catch (const std::system_error&) {
+    // The process may start no more threads, so the others do the work.
+  }
+  take_turns();
 }
 
 }  // namespace akv::memory

@@ -1,68 +1,104 @@
-// Private memory that is faulted in before it is needed, and that the kernel may take back at any time.
+// The memory tier's allocator, whose pages are faulted in before they are needed.
 #pragma once
 
+#include <array>
 #include <atomic>
 #include <cstddef>
 #include <cstdint>
+#include <list>
 #include <mutex>
 #include <span>
 #include <vector>
 
-#include "memory/extent_set.hpp"
+#include "base/huge_pages.hpp"
+#include "memory/numa.hpp"
+#include "memory/pages.hpp"
 
 namespace akv::memory {
 
 // The unit of allocation. It bounds the number of values, whose index is ordinary heap memory, and is a
 // multiple of every architecture's page size.
 inline constexpr std::size_t kBlockBytes = std::size_t{64} << 10U;
-
-// Returns false if the kernel has reclaimed a page of `extent`. Does not touch the pages, because the kernel
-// would then keep exactly the pages that were checked.
-[[nodiscard]] bool is_resident(Extent extent) noexcept;
-
-// Lets the kernel discard the pages instead of swapping or killing a process (MADV_FREE). They keep their
-// contents until then, and read as zeros afterwards. A write cancels the permission, so call this after each.
-void mark_reclaimable(Extent extent) noexcept;
+inline constexpr std::size_t kBlocksPerHugePage = kHugePageBytes / kBlockBytes;
 
 // Returns the size of the next mapping of a pool that has mapped `mapped_bytes`. The sizes grow, because a
 // process may have only 65,530 mappings by default (vm.max_map_count).
 [[nodiscard]] std::size_t next_mapping_bytes(std::size_t mapped_bytes) noexcept;
 
-// Every block of the pool's mappings is in one of three states: used by a value, ready (faulted in and
-// free), or cold (free and without pages). Only grow() causes page faults. Thread-safe, but only one thread
-// may call grow() and shrink().
+// Divides its mappings into huge pages, and keeps those in lists by their longest run of ready blocks, so no
+// operation's cost depends on the pool's size. A ready block is free and faulted in.
+//
+// A huge page drains once the kernel or shrink() has taken a part of it. Its blocks are then released instead
+// of reused, and only when all are gone is it faulted in again. An earlier fault would give zeroed pages to
+// values that the kernel has reclaimed, and is_resident() could no longer detect their loss.
+//
+// Thread-safe, but only one thread may call grow() and shrink().
 class PagePool {
+  using Blocks = std::uint32_t;  // one bit for each block of a huge page
+  struct HugePage {
+    std::byte* start{nullptr};
+    Blocks busy{0};  // blocks of values, and blocks that are being faulted in or released
+    Blocks free{0};  // the other blocks that may have pages
+    bool is_draining{false};
+  };
+  using HugePages = std::list<HugePage>;
+
  public:
-  PagePool() = default;
+  // Adjacent blocks of one huge page.
+  struct Piece {
+    Extent bytes;
+    HugePages::iterator page;
+  };
+
+  // grow() and shrink() use up to `threads` threads, which exist only during the call.
+  explicit PagePool(std::size_t threads = 1) : threads_(threads) {}
   ~PagePool();
   PagePool(const PagePool&) = delete;
   PagePool& operator=(const PagePool&) = delete;
 
   // Takes ready blocks for `bytes`, which is a multiple of kBlockBytes. Returns nothing if too few are ready.
-  [[nodiscard]] std::vector<Extent> take(std::size_t bytes);
-  // Frees the result of take(). Returns false if the kernel has reclaimed a part of it.
-  bool give_back(std::span<const Extent> extents);
+  [[nodiscard]] std::vector<Piece> take(std::size_t bytes);
+  // Frees the result of take().
+  void give_back(std::span<const Piece> pieces);
+  // Checks the longest run of ready blocks. Returns true if the kernel had reclaimed it.
+  [[nodiscard]] bool drop_reclaimed_run();
 
-  // Makes kHugePageBytes ready. Returns false if the process may map no more memory.
-  [[nodiscard]] bool grow();
-  // Returns kHugePageBytes of ready blocks to the kernel. Returns false if no such range is ready.
-  [[nodiscard]] bool shrink();
+  // One call of these two methods moves a bounded amount, and returns false if it moved nothing.
+  // Makes whole huge pages ready, up to `bytes`.
+  bool grow(std::uint64_t bytes);
+  // Releases the free blocks of draining huge pages, and `bytes` of ready blocks.
+  bool shrink(std::uint64_t bytes);
 
   [[nodiscard]] std::uint64_t used_bytes() const noexcept { return used_bytes_; }
-  [[nodiscard]] std::uint64_t ready_bytes() const;
+  [[nodiscard]] std::uint64_t ready_bytes() const noexcept { return ready_bytes_; }
+  // Returns the sum of both, which separate reads would get wrong during a take() or a give_back().
+  [[nodiscard]] std::uint64_t held_bytes() const noexcept { return held_bytes_; }
 
  private:
-  // Returns a new mapping, or an empty extent if the process may map no more memory.
-  [[nodiscard]] Extent add_mapping();
+  // These methods require mutex_.
+  [[nodiscard]] HugePages& list_of(const HugePage& page) noexcept;
+  // Returns the shortest runs that have `blocks`, or else the longest. Requires ready_bytes() > 0.
+  [[nodiscard]] HugePages& best_fit(std::size_t blocks) noexcept;
+  void update(HugePages::iterator page, HugePage state) noexcept;
 
-  // Only grow() uses these two, so they need no lock.
+  [[nodiscard]] bool add_mapping();
+  [[nodiscard]] std::size_t pages_per_call() const noexcept;
+  void in_parallel(std::span<const Piece> pieces, void (*work)(Extent));
+
+  // Only grow() and shrink() use these members, so they need no lock.
+  std::size_t threads_;
+  NumaPlacement numa_;
   std::vector<Extent> mappings_;
   std::size_t mapped_bytes_{0};
+  Extent untouched_;  // the rest of the last mapping, which is in no list yet
 
-  mutable std::mutex mutex_;
-  ExtentSet ready_;
-  ExtentSet cold_;
+  std::mutex mutex_;
+  std::array<HugePages, kBlocksPerHugePage + 1> by_ready_run_;
+  HugePages to_release_;  // draining, with free blocks
+  HugePages cold_;        // without any pages
   std::atomic<std::uint64_t> used_bytes_{0};
+  std::atomic<std::uint64_t> ready_bytes_{0};
+  std::atomic<std::uint64_t> held_bytes_{0};
 };
 
 }  // namespace akv::memory

@@ -13,7 +13,7 @@
 namespace akv::memory {
 namespace {
 
-// A full tier keeps this fraction of its capacity free, so that freed blocks can merge into long extents.
+// A full tier keeps this fraction of its capacity free, so that a fill finds long runs of blocks.
 constexpr std::uint64_t kSlackDivisor = 32;
 // The reserve of ready pages absorbs a burst of fills, which can be ten times as fast as page faults. It
 // starts at a fraction of the capacity, and grows with the fills up to the KV of a long prompt of a large
@@ -21,12 +21,15 @@ constexpr std::uint64_t kSlackDivisor = 32;
 constexpr std::uint64_t kFirstReserveDivisor = 64;
 constexpr std::uint64_t kMinReserveBytes = std::uint64_t{256} << 20U;
 constexpr std::uint64_t kMaxReserveBytes = std::uint64_t{32} << 30U;
-// Keys are hashes, so consecutive keys are a random sample of the values.
-constexpr int kValuesPerCheck = 256;
+constexpr std::size_t kValuesPerCheck = 256;
+constexpr std::size_t kBucketsPerCheck = 65536;
+constexpr int kEvictionsPerStep = 256;
 constexpr std::uint64_t kTypicalValueBytes = std::uint64_t{1} << 20U;
+// With huge pages, this many threads are faster than a GPU's link.
+constexpr std::size_t kMaxThreads = 16;
 
-std::uint64_t expected_values() noexcept {
-  return static_cast<std::uint64_t>(::sysconf(_SC_PHYS_PAGES)) * page_size() / kTypicalValueBytes;
+std::uint64_t excess(std::uint64_t amount, std::uint64_t limit) noexcept {
+  return amount > limit ? amount - limit : 0;
 }
 
 EvictionPolicy::Time policy_time() noexcept {
@@ -46,10 +49,15 @@ Tier::Claim::~Claim() {
 }
 
 // An orphan is still useful here, because a card or the engine itself may have its parent.
-Tier::Tier(std::atomic<std::uint64_t>& reclaimed_bytes)
+Tier::Tier(std::atomic<std::uint64_t>& reclaimed_bytes, std::size_t threads, std::uint64_t host_bytes)
     : reclaimed_bytes_(reclaimed_bytes),
-      policy_(expected_values(), kDefaultShareTimeout, EvictionPolicy::Orphans::keep),
-      thread_([this] { run(); }) {}
+      pool_(std::min(threads, kMaxThreads)),
+      values_(host_bytes / kTypicalValueBytes),
+      policy_(host_bytes / kTypicalValueBytes, kDefaultShareTimeout, EvictionPolicy::Orphans::keep) {
+  // Not even the smallest values cause a rehash, which would stall all workers.
+  values_.max_load_factor(float{kTypicalValueBytes / kBlockBytes});
+  thread_ = std::thread([this] { run(); });
+}
 
 Tier::~Tier() {
   stopping_ = true;
@@ -57,7 +65,8 @@ Tier::~Tier() {
   thread_.join();
 }
 
-void Tier::set_capacity(std::uint64_t bytes) {
+void Tier::set_capacity(std::uint64_t bytes, std::optional<std::uint64_t> max_reserve) {
+  max_reserve_ = max_reserve.value_or(bytes);
   capacity_ = bytes;
   must_check_pages_ = true;
   wake();
@@ -69,6 +78,8 @@ void Tier::expect_values() {
 }
 
 std::shared_ptr<const Value> Tier::find(const kv::CardKey& key, Use use) {
+  // An engine looks a prompt up before it stores it, which gives an idle tier time to prepare pages.
+  if (demand_ == 0) expect_values();
   std::unique_lock lock(mutex_);
   const auto found = values_.find(key);
   if (found == values_.end()) return nullptr;
@@ -83,20 +94,24 @@ std::shared_ptr<const Value> Tier::find(const kv::CardKey& key, Use use) {
 std::shared_ptr<Value> Tier::allocate(std::size_t bytes) {
   const std::size_t rounded = (bytes + kBlockBytes - 1) / kBlockBytes * kBlockBytes;
   if (rounded == 0 || rounded > value_limit()) return nullptr;
-  // The tier's thread handles a lower capacity, because evicting that much would delay the caller.
-  if (used_bytes() > capacity_) return nullptr;
-  while (used_bytes() + rounded > value_limit()) {
+  // A fill makes room only for itself. The tier's thread evicts for a lower capacity, which takes far longer.
+  const std::uint64_t limit = std::max(value_limit(), used_bytes());
+  const auto needs_room = [&] {
+    return used_bytes() + rounded > limit || ready_bytes() + room_to_grow() < rounded;
+  };
+  while (needs_room()) {
     if (!evict()) return nullptr;
   }
   demand_ += rounded;
-  std::vector<Extent> extents = pool_.take(rounded);
+  last_fill_bytes_ = rounded;
+  std::vector<PagePool::Piece> pieces = pool_.take(rounded);
   std::shared_ptr<Value> value;
-  if (!extents.empty()) value = std::make_shared<Value>(pool_, std::move(extents));
+  if (!pieces.empty()) value = std::make_shared<Value>(pool_, std::move(pieces));
   if (value != nullptr && value->is_reclaimed()) {
     value.reset();
     must_check_pages_ = true;
   }
-  wake();
+  if (must_check_pages_ || wanted_growth() >= kHugePageBytes) wake();
   return value;
 }
 
@@ -140,9 +155,30 @@ std::shared_ptr<const Value> Tier::remove(const kv::CardKey& key) {
   return node.mapped().value;
 }
 
+std::uint64_t Tier::installed_bytes() noexcept {
+  return static_cast<std::uint64_t>(::sysconf(_SC_PHYS_PAGES)) * page_size();
+}
+
 std::uint64_t Tier::value_limit() const noexcept {
   const std::uint64_t capacity = capacity_;
-  return capacity - capacity / kSlackDivisor;
+  return capacity - std::max(capacity / kSlackDivisor, capacity % kHugePageBytes);
+}
+
+std::uint64_t Tier::room_to_grow() const noexcept {
+  return excess(capacity_, pool_.held_bytes()) / kHugePageBytes * kHugePageBytes;
+}
+
+// A value that is larger than the reserve could never enter the tier.
+std::uint64_t Tier::reserve_limit() const noexcept {
+  return std::max<std::uint64_t>(max_reserve_, 2 * last_fill_bytes_);
+}
+
+std::uint64_t Tier::wanted_growth() const noexcept {
+  const std::uint64_t demand = demand_;
+  if (demand == 0) return 0;
+  const std::uint64_t wanted =
+      std::clamp(std::max(capacity_ / kFirstReserveDivisor, demand), kMinReserveBytes, kMaxReserveBytes);
+  return std::min(excess(std::min(wanted, reserve_limit()), ready_bytes()), room_to_grow());
 }
 
 // Returns false if there is no value to evict.
@@ -164,50 +200,73 @@ void Tier::run() {
   while (true) {
     has_work_ = false;
     if (stopping_) return;
+    bool found_reclaimed = false;
     if (must_check_pages_.exchange(false)) {
-      if (drop_reclaimed_values() || drop_reclaimed_pages()) must_check_pages_ = true;
-    } else if (!resize()) {
-      has_work_.wait(false);
+      found_reclaimed = drop_reclaimed_pages();
+      found_reclaimed |= drop_reclaimed_values();
     }
+    if (found_reclaimed) must_check_pages_ = true;
+    bool is_busy = found_reclaimed || evict_excess();
+    is_busy |= shrink();
+    is_busy |= pool_.grow(wanted_growth());
+    if (!is_busy) has_work_.wait(false);
   }
+}
+
+// Consecutive buckets are a random sample of the values.
+std::vector<kv::CardKey> Tier::next_sample() {
+  std::vector<kv::CardKey> keys;
+  const std::lock_guard lock(mutex_);
+  const std::size_t buckets = std::min(kBucketsPerCheck, values_.bucket_count());
+  for (std::size_t visited = 0; visited < buckets && keys.size() < kValuesPerCheck; ++visited) {
+    if (++next_bucket_ >= values_.bucket_count()) next_bucket_ = 0;
+    for (auto entry = values_.begin(next_bucket_); entry != values_.end(next_bucket_); ++entry)
+      keys.push_back(entry->first);
+  }
+  return keys;
 }
 
 bool Tier::drop_reclaimed_values() {
   bool found_any = false;
-  for (int i = 0; i < kValuesPerCheck; ++i) {
+  for (const kv::CardKey& key : next_sample()) {
     std::unique_lock lock(mutex_);
-    const auto next = values_.upper_bound(last_checked_);
-    if (next == values_.end()) {
-      last_checked_ = {};
-      break;
-    }
-    last_checked_ = next->first;
-    const std::shared_ptr<const Value> value = next->second.value;
+    const auto found = values_.find(key);
+    if (found == values_.end()) continue;
+    const std::shared_ptr<const Value> value = found->second.value;
     lock.unlock();
     if (!value->is_reclaimed()) continue;
-    drop_reclaimed(last_checked_, *value);
+    drop_reclaimed(key, *value);
     found_any = true;
   }
   return found_any;
 }
 
-// Checks the ready pages that the next fill would get. If the kernel took them, the reserve starts small
-// again, so that an idle gateway does not compete with the page cache for a reserve that it does not use.
+// If the kernel took ready pages, the tier prepares none until it is used again, so that an idle gateway does
+// not compete for a reserve that it does not need.
 bool Tier::drop_reclaimed_pages() {
-  if (pool_.give_back(pool_.take(std::min(kHugePageBytes, ready_bytes())))) return false;
-  demand_ = std::min<std::uint64_t>(demand_, 1);
+  if (!pool_.drop_reclaimed_run()) return false;
+  demand_ = 0;
+  while (pool_.drop_reclaimed_run()) {
+  }
   return true;
 }
 
-bool Tier::resize() {
-  if (used_bytes() > value_limit() && evict()) return true;
+bool Tier::evict_excess() {
+  int evicted = 0;
+  while (evicted < kEvictionsPerStep && used_bytes() > value_limit() && evict())
+    ++evicted;
+  return evicted != 0;
+}
+
+// Keeps the slack while values are still to be evicted, so that the fills go on. The reserve may exceed its
+// limit by a quarter, because the limit changes a little every second.
+bool Tier::shrink() {
   const std::uint64_t capacity = capacity_;
   const std::uint64_t ready = ready_bytes();
-  const std::uint64_t held = used_bytes() + ready;
-  if (held > capacity) return pool_.shrink();
-  const std::uint64_t wanted = std::max(capacity / kFirstReserveDivisor, demand_.load());
-  const std::uint64_t reserve = demand_ == 0 ? 0 : std::clamp(wanted, kMinReserveBytes, kMaxReserveBytes);
-  return ready < reserve && held + kHugePageBytes <= capacity && pool_.grow();
+  const std::uint64_t beyond_slack = excess(ready, capacity / kSlackDivisor);
+  const std::uint64_t beyond_capacity = std::min(excess(pool_.held_bytes(), capacity), beyond_slack);
+  const std::uint64_t beyond_reserve = excess(ready, reserve_limit() / 4 * 5);
+  return pool_.shrink(std::max(beyond_capacity, beyond_reserve));
 }
 
 }  // namespace akv::memory

@@ -7,7 +7,10 @@
 #include <map>
 #include <memory>
 #include <mutex>
+#include <optional>
 #include <thread>
+#include <unordered_map>
+#include <vector>
 
 #include "eviction/eviction_policy.hpp"
 #include "kv/keys.hpp"
@@ -42,15 +45,17 @@ class Tier {
     bool is_valid_{true};
   };
 
-  // The capacity starts at 0. Adds the size of each value that the kernel took to `reclaimed_bytes`. Throws
-  // std::system_error.
-  explicit Tier(std::atomic<std::uint64_t>& reclaimed_bytes);
+  // The capacity starts at 0. Adds the size of each value that the kernel took to `reclaimed_bytes`. Up to
+  // `threads` threads fault pages in. `host_bytes` sizes the hash tables. Throws std::system_error.
+  explicit Tier(std::atomic<std::uint64_t>& reclaimed_bytes, std::size_t threads = 1,
+                std::uint64_t host_bytes = installed_bytes());
   ~Tier();
   Tier(const Tier&) = delete;
   Tier& operator=(const Tier&) = delete;
 
   // Does not block. Call it about once a second, because it also starts a search for reclaimed pages.
-  void set_capacity(std::uint64_t bytes);
+  // `max_reserve` limits the ready pages, which would crowd out the values of other tiers on the host.
+  void set_capacity(std::uint64_t bytes, std::optional<std::uint64_t> max_reserve = std::nullopt);
   // Starts to keep pages ready. A gateway that never has a client thus takes no memory.
   void expect_values();
 
@@ -70,38 +75,49 @@ class Tier {
 
   [[nodiscard]] std::uint64_t capacity() const noexcept { return capacity_; }
   [[nodiscard]] std::uint64_t used_bytes() const noexcept { return pool_.used_bytes(); }
-  [[nodiscard]] std::uint64_t ready_bytes() const { return pool_.ready_bytes(); }
+  [[nodiscard]] std::uint64_t ready_bytes() const noexcept { return pool_.ready_bytes(); }
 
  private:
   struct Stored {
     std::shared_ptr<const Value> value;
     EvictionPolicy::Handle handle{EvictionPolicy::kNone};
   };
+  struct KeyHash {
+    std::size_t operator()(const kv::CardKey& key) const { return EvictionPolicy::hash({key, sizeof key}); }
+  };
 
+  [[nodiscard]] static std::uint64_t installed_bytes() noexcept;
   [[nodiscard]] std::uint64_t value_limit() const noexcept;
+  [[nodiscard]] std::uint64_t room_to_grow() const noexcept;
+  [[nodiscard]] std::uint64_t reserve_limit() const noexcept;
+  [[nodiscard]] std::uint64_t wanted_growth() const noexcept;
   [[nodiscard]] bool evict();
   [[nodiscard]] std::shared_ptr<const Value> remove(const kv::CardKey& key);  // requires mutex_
   void wake();
 
   // These methods run on the tier's thread. Each step returns true if another step may be useful.
   void run();
+  [[nodiscard]] std::vector<kv::CardKey> next_sample();
   [[nodiscard]] bool drop_reclaimed_values();
   [[nodiscard]] bool drop_reclaimed_pages();
-  [[nodiscard]] bool resize();
+  [[nodiscard]] bool evict_excess();
+  [[nodiscard]] bool shrink();
 
   std::atomic<std::uint64_t>& reclaimed_bytes_;
   std::atomic<std::uint64_t> capacity_{0};
+  std::atomic<std::uint64_t> max_reserve_{0};
   std::atomic<std::uint64_t> demand_{0};  // grows with each fill, and sets the reserve of ready pages
+  std::atomic<std::uint64_t> last_fill_bytes_{0};
   std::atomic<bool> must_check_pages_{false};
   std::atomic<bool> stopping_{false};
   PagePool pool_;
 
-  std::mutex
-      mutex_;  // A Value must be destroyed without this lock, because its destructor makes system calls.
-  std::map<kv::CardKey, Stored> values_;
+  // A Value must be destroyed without this lock, because its destructor makes system calls.
+  std::mutex mutex_;
+  std::unordered_map<kv::CardKey, Stored, KeyHash> values_;
   std::multimap<kv::CardKey, Claim*> claims_;
   EvictionPolicy policy_;
-  kv::CardKey last_checked_{};
+  std::size_t next_bucket_{0};  // of values_, for next_sample()
 
   std::atomic<bool> has_work_{false};
   std::thread thread_;

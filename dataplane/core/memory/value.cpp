@@ -9,71 +9,80 @@
 namespace akv::memory {
 namespace {
 
-// A piece stays in the core's cache between its copy and its checksum, so memory is read only once.
-constexpr std::size_t kPieceBytes = std::size_t{32} << 10U;
+// A slice stays in the core's cache between its copy and its checksum, so memory is read only once.
+constexpr std::size_t kSliceBytes = std::size_t{32} << 10U;
 
-// Calls `visit` with each piece of the first `bytes` of the extents, and with the piece's offset in the
+// Calls `visit` with each slice of the first `bytes` of the pieces, and with the slice's offset in the
 // value.
 template <typename Visitor>
-void for_each_piece(std::span<const Extent> extents, std::size_t bytes, std::size_t piece_bytes,
+void for_each_slice(std::span<const PagePool::Piece> pieces, std::size_t bytes, std::size_t slice_bytes,
                     Visitor visit) {
   std::size_t offset = 0;
-  for (Extent rest : extents) {
+  for (const PagePool::Piece& piece : pieces) {
+    Extent rest = piece.bytes;
     while (!rest.empty() && offset < bytes) {
-      const Extent piece = rest.first(std::min({rest.size(), piece_bytes, bytes - offset}));
-      visit(piece, offset);
-      offset += piece.size();
-      rest = rest.subspan(piece.size());
+      const Extent slice = rest.first(std::min({rest.size(), slice_bytes, bytes - offset}));
+      visit(slice, offset);
+      offset += slice.size();
+      rest = rest.subspan(slice.size());
     }
   }
 }
 
 }  // namespace
 
-Value::Value(PagePool& pool, std::vector<Extent> extents) noexcept
-    : pool_(pool), extents_(std::move(extents)) {}
+Value::Value(PagePool& pool, std::vector<PagePool::Piece> pieces) noexcept
+    : pool_(pool), pieces_(std::move(pieces)) {}
 
 Value::~Value() {
-  pool_.give_back(extents_);
+  pool_.give_back(pieces_);
 }
 
 void Value::write(std::span<const std::byte> bytes) noexcept {
-  for_each_piece(extents_, bytes.size(), bytes.size(), [&](Extent piece, std::size_t offset) {
-    std::memcpy(piece.data(), &bytes[offset], piece.size());
+  for_each_slice(pieces_, bytes.size(), bytes.size(), [&](Extent slice, std::size_t offset) {
+    std::memcpy(slice.data(), &bytes[offset], slice.size());
   });
-  std::ranges::for_each(extents_, mark_reclaimable);
+  mark_written();
 }
 
-// The checksum must come from the source, because the kernel may zero a piece right after the copy.
+// The checksum must come from the source, because the kernel may zero a slice right after the copy.
 std::uint32_t Value::write_and_checksum(std::span<const std::byte> bytes) noexcept {
   Crc32c crc;
-  for_each_piece(extents_, bytes.size(), kPieceBytes, [&](Extent piece, std::size_t offset) {
-    std::memcpy(piece.data(), &bytes[offset], piece.size());
-    crc.update_cached(bytes.subspan(offset, piece.size()));
+  for_each_slice(pieces_, bytes.size(), kSliceBytes, [&](Extent slice, std::size_t offset) {
+    std::memcpy(slice.data(), &bytes[offset], slice.size());
+    crc.update_cached(bytes.subspan(offset, slice.size()));
   });
-  std::ranges::for_each(extents_, mark_reclaimable);
+  mark_written();
   return crc.value();
 }
 
-// The checksum must come from the target, because the kernel may zero a piece between two passes over it.
+// The checksum must come from the target, because the kernel may zero a slice between two passes over it.
 bool Value::read(std::span<std::byte> target) const noexcept {
   Crc32c crc;
-  for_each_piece(extents_, target.size(), kPieceBytes, [&](Extent piece, std::size_t offset) {
-    std::memcpy(&target[offset], piece.data(), piece.size());
-    crc.update_cached(target.subspan(offset, piece.size()));
+  for_each_slice(pieces_, target.size(), kSliceBytes, [&](Extent slice, std::size_t offset) {
+    std::memcpy(&target[offset], slice.data(), slice.size());
+    crc.update_cached(target.subspan(offset, slice.size()));
   });
   return crc.value() == envelope.value_crc;
 }
 
 bool Value::is_reclaimed() const noexcept {
-  return !std::ranges::all_of(extents_, is_resident);
+  return !std::ranges::all_of(pieces_, is_resident, &PagePool::Piece::bytes);
+}
+
+bool Value::seems_reclaimed() const noexcept {
+  return !is_resident(pieces_.front().bytes.first(kBlockBytes));
 }
 
 std::uint32_t Value::allocated_bytes() const noexcept {
   std::size_t total = 0;
-  for (const Extent extent : extents_)
-    total += extent.size();
+  for (const PagePool::Piece& piece : pieces_)
+    total += piece.bytes.size();
   return static_cast<std::uint32_t>(total);
+}
+
+void Value::mark_written() const noexcept {
+  std::ranges::for_each(pieces_, mark_reclaimable, &PagePool::Piece::bytes);
 }
 
 }  // namespace akv::memory

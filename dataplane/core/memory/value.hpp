@@ -15,8 +15,8 @@ namespace akv::memory {
 // may zero any page at any time, so every read is verified. Immutable once it is in the tier.
 class Value {
  public:
-  // Owns `extents`, which came from `pool`.
-  Value(PagePool& pool, std::vector<Extent> extents) noexcept;
+  // Owns `pieces`, which came from `pool`.
+  Value(PagePool& pool, std::vector<PagePool::Piece> pieces) noexcept;
   ~Value();
   Value(const Value&) = delete;
   Value& operator=(const Value&) = delete;
@@ -30,15 +30,17 @@ class Value {
 
   // Returns true if the kernel has reclaimed a page of the value.
   [[nodiscard]] bool is_reclaimed() const noexcept;
-  // Like is_reclaimed(), but checks only the first extent, which bounds the cost of a lookup.
-  [[nodiscard]] bool seems_reclaimed() const noexcept { return !is_resident(extents_.front()); }
+  // Like is_reclaimed(), but checks only the first block, so the cost does not depend on the value's size.
+  [[nodiscard]] bool seems_reclaimed() const noexcept;
   [[nodiscard]] std::uint32_t allocated_bytes() const noexcept;
 
   kv::Envelope envelope;
 
  private:
+  void mark_written() const noexcept;
+
   PagePool& pool_;
-  std::vector<Extent> extents_;
+  std::vector<PagePool::Piece> pieces_;
 };
 
 }  // namespace akv::memory

@@ -330,7 +330,8 @@ void bind_dataplane(nb::module_& module) {
       .def("publish_namespaces", &Dataplane::publish_namespaces, "named"_a, "unnamed"_a,
            nb::call_guard<nb::gil_scoped_release>())
       .def("set_dhchap_secret", &Dataplane::set_dhchap_secret, "secret"_a)
-      .def("set_memory_tier_size", &Dataplane::set_memory_tier_size, "size"_a)
+      .def("set_memory_tier_size", &Dataplane::set_memory_tier_size, "size"_a, "max_reserve"_a)
+      .def("start_memory_keeper", &Dataplane::start_memory_keeper)
       .def("erase_some", &Dataplane::erase_some, "serial"_a, nb::call_guard<nb::gil_scoped_release>())
       .def("heartbeat", &heartbeat)
       .def("stop", &stop, "timeout_ms"_a);

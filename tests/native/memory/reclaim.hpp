@@ -9,7 +9,7 @@
 #include <string>
 #include <vector>
 
-#include "memory/extent_set.hpp"
+#include "memory/pages.hpp"
 
 namespace akv::memory::test {
 

@@ -2,16 +2,15 @@
 #include "memory/tier.hpp"
 
 #include <gtest/gtest.h>
-#include <sys/prctl.h>
 
-#include <algorithm>
 #include <chrono>
+#include <functional>
 #include <random>
 #include <thread>
 #include <vector>
 
 #include "base/bytes.hpp"
-#include "base/huge_pages.hpp"
+#include "memory/aged_tier.hpp"
 #include "memory/reclaim.hpp"
 
 namespace akv::memory::test {
@@ -34,6 +33,15 @@ std::vector<std::byte> bytes_of(unsigned number, std::size_t size) {
   return bytes;
 }
 
+bool eventually(const std::function<bool()>& done) {
+  const auto deadline = std::chrono::steady_clock::now() + std::chrono::seconds(60);
+  while (!done()) {
+    if (std::chrono::steady_clock::now() > deadline) return false;
+    std::this_thread::sleep_for(std::chrono::milliseconds(2));
+  }
+  return true;
+}
+
 class MemoryTier : public testing::Test {
  protected:
   void SetUp() override {
@@ -42,12 +50,10 @@ class MemoryTier : public testing::Test {
   }
 
   bool resize_until(std::uint64_t capacity, const std::function<bool()>& done) {
-    const auto deadline = std::chrono::steady_clock::now() + std::chrono::seconds(60);
-    do {
+    return eventually([&] {
       tier.set_capacity(capacity);
-      std::this_thread::sleep_for(std::chrono::milliseconds(2));
-    } while (!done() && std::chrono::steady_clock::now() < deadline);
-    return done();
+      return done();
+    });
   }
   bool try_add(unsigned number, unsigned parent = 0, std::uint32_t space = 1, std::size_t size = kMebibyte) {
     const std::shared_ptr<Value> value = tier.allocate(size);
@@ -59,12 +65,9 @@ class MemoryTier : public testing::Test {
     tier.insert(Tier::Claim(tier, key_of(number)), value);
     return true;
   }
-  // Retries, because the tier's thread borrows ready pages to check them.
+  // Retries, because the tier's thread may have to prepare pages first.
   void add(unsigned number, unsigned parent = 0, std::uint32_t space = 1, std::size_t size = kMebibyte) {
-    if (try_add(number, parent, space, size)) return;
-    bool added = false;
-    ASSERT_TRUE(
-        resize_until(tier.capacity(), [&] { return added = added || try_add(number, parent, space, size); }));
+    ASSERT_TRUE(eventually([&] { return try_add(number, parent, space, size); }));
   }
   bool has(unsigned number) { return tier.find(key_of(number), Tier::Use::lookup) != nullptr; }
   bool reads_back(unsigned number, std::size_t size = kMebibyte) {
@@ -171,94 +174,78 @@ TEST_F(MemoryTier, ConcurrentReadersNeverGetWrongBytes) {
   }
 }
 
-// The parameter tells whether the process may use huge pages.
-class PagePoolMappings : public testing::TestWithParam<bool> {
+TEST_F(MemoryTier, IdleTierLeavesReclaimedPagesUntilTheNextLookup) {
+  reclaim_all_pages();
+  ASSERT_TRUE(resize_until(kCapacity, [this] { return tier.ready_bytes() == 0; }));
+  int polls = 0;
+  resize_until(kCapacity, [&] { return ++polls == 20; });
+  EXPECT_EQ(tier.ready_bytes(), 0U);
+  EXPECT_FALSE(has(1));
+  EXPECT_TRUE(resize_until(kCapacity, [this] { return tier.ready_bytes() == kCapacity; }));
+}
+
+TEST_F(MemoryTier, ReserveKeepsItsLimitButAdmitsALargerValue) {
+  ASSERT_TRUE(eventually([this] {
+    tier.set_capacity(kCapacity, 2 * kMebibyte);
+    return tier.ready_bytes() == 2 * kMebibyte;
+  }));
+  EXPECT_TRUE(eventually([this] { return try_add(1, 0, 1, 5 * kMebibyte); }));
+}
+
+TEST_F(MemoryTier, CapacityBetweenHugePagesStillAdmitsNewValues) {
+  constexpr std::uint64_t kOddCapacity = 5 * kMebibyte;
+  ASSERT_TRUE(resize_until(kOddCapacity, [this] { return tier.ready_bytes() <= kOddCapacity; }));
+  for (unsigned number = 1; number <= 100; ++number)
+    ASSERT_TRUE(try_add(number, 0, 1, kBlockBytes));
+}
+
+TEST_F(MemoryTier, LookupChecksAsManyPagesForALargeValueAsForASmallOne) {
+  const auto bytes_checked_for = [this](unsigned number, std::size_t size) {
+    add(number, 0, 1, size);
+    const std::uint64_t before = page_calls().checked_bytes;
+    EXPECT_TRUE(has(number));
+    return page_calls().checked_bytes - before;
+  };
+  EXPECT_EQ(bytes_checked_for(1, kBlockBytes), kBlockBytes);
+  EXPECT_EQ(bytes_checked_for(2, 10 * kMebibyte), kBlockBytes);
+}
+
+class AgedMemoryTier : public testing::Test {
  protected:
-  static constexpr std::size_t kHeldBytes = 272 * kMebibyte;  // more than the first mapping
+  static constexpr std::uint64_t kLarge = std::uint64_t{32} << 30U;
 
-  void SetUp() override { ::prctl(PR_SET_THP_DISABLE, GetParam() ? 0UL : 1UL, 0UL, 0UL, 0UL); }
-  void TearDown() override { ::prctl(PR_SET_THP_DISABLE, 0UL, 0UL, 0UL, 0UL); }
+  void SetUp() override { aged.fill(3 * kLarge); }
 
-  void fill() {
-    while (pool.used_bytes() < kHeldBytes) {
-      const std::size_t bytes = (1 + random() % 48) * kBlockBytes;
-      while (pool.ready_bytes() < bytes)
-        ASSERT_TRUE(pool.grow());
-      values.push_back(pool.take(bytes));
-    }
+  // A fill makes three calls for each piece of a value, and the mean value has three pieces at best.
+  double calls_per_fill(std::uint64_t bytes) {
+    const std::uint64_t calls = page_calls().count;
+    const std::uint64_t values = aged.stored_values();
+    aged.fill(bytes);
+    return static_cast<double>(page_calls().count - calls) /
+           static_cast<double>(aged.stored_values() - values);
   }
-  // Frees values all over the pool, of which the kernel has reclaimed half, and shrinks the pool.
-  void lose_values() {
-    std::ranges::shuffle(values, random);
-    for (int i = 0; i < 10; ++i) {
-      if (i % 2 == 0) std::ranges::for_each(values.back(), reclaim);
-      pool.give_back(values.back());
-      values.pop_back();
-    }
-    while (pool.shrink()) {
-    }
-  }
-  static double mappings_per_gibibyte() {
-    const std::vector<Extent> mappings = tier_mappings();
-    std::size_t bytes = 0;
-    for (const Extent mapping : mappings)
-      bytes += mapping.size();
-    return static_cast<double>(mappings.size() << 30U) / static_cast<double>(bytes);
+  bool returns_memory_down_to(std::uint64_t capacity) {
+    aged.tier().set_capacity(capacity);
+    return eventually(
+        [capacity] { return AgedTier::resident_bytes() <= static_cast<std::int64_t>(capacity); });
   }
 
-  PagePool pool;
-  std::vector<std::vector<Extent>> values;
-  std::minstd_rand random{1};
+  AgedTier aged{kLarge};
 };
 
-TEST_P(PagePoolMappings, AreNotSplitByGrowthReclaimOrShrinking) {
-  fill();
-  ASSERT_LE(mappings_per_gibibyte(), 4);
-  for (int cycle = 0; cycle < 25; ++cycle) {
-    lose_values();
-    fill();
-  }
-  EXPECT_LE(mappings_per_gibibyte(), 4);
+TEST_F(AgedMemoryTier, ReturnsMemoryWithoutFillsAndEvictsNoMoreThanItMust) {
+  constexpr std::uint64_t kSmaller = kLarge / 10 * 9;
+  EXPECT_TRUE(returns_memory_down_to(kSmaller));
+  EXPECT_GT(aged.tier().used_bytes(), kSmaller / 100 * 96);
+  EXPECT_TRUE(returns_memory_down_to(0));
 }
 
-INSTANTIATE_TEST_SUITE_P(HugePages, PagePoolMappings, testing::Bool());
-
-// In the worst case, each block of the tier lies in a huge page of its own.
-TEST(PagePool, MapsFewRangesForTwoTebibytesOfScatteredBlocks) {
-  constexpr std::size_t kBlocks = (std::size_t{2} << 40U) / kBlockBytes;
-  int mappings = 0;
-  for (std::size_t mapped = 0; mapped < kBlocks * kHugePageBytes; ++mappings) {
-    const std::size_t bytes = next_mapping_bytes(mapped);
-    ASSERT_EQ(bytes % kHugePageBytes, 0U);
-    mapped += bytes;
+TEST_F(AgedMemoryTier, FillsStayCheapWhileTheSizeChanges) {
+  for (const std::uint64_t percent : {90U, 100U, 50U, 100U, 70U, 97U}) {
+    aged.tier().set_capacity(kLarge / 100 * percent);
+    EXPECT_LT(calls_per_fill(kLarge / 4), 20) << "at " << percent << " %";
   }
-  EXPECT_LT(mappings, 400);
-}
-
-// A value in many pieces needs many system calls, so the pieces must not shrink as the tier ages.
-TEST(ExtentSet, MixedSizesDoNotFragmentAFullTier) {
-  constexpr std::size_t kBytes = std::size_t{4} << 30U;
-  // The set never accesses its extents.
-  auto* const start = reinterpret_cast<std::byte*>(kHugePageBytes);
-  ExtentSet free;
-  free.add({start, kBytes});
-  std::vector<std::vector<Extent>> values;
-  std::minstd_rand random(1);
-  for (int i = 0; i < 30'000; ++i) {
-    std::size_t missing = (1 + random() % 320) * kBlockBytes;
-    while (free.bytes() < missing + kBytes / 32) {
-      std::swap(values[random() % values.size()], values.back());
-      for (const Extent extent : values.back())
-        free.add(extent);
-      values.pop_back();
-    }
-    for (auto& value = values.emplace_back(); missing != 0; missing -= value.back().size())
-      value.push_back(free.take(missing));
-  }
-  std::size_t pieces = 0;
-  for (const auto& value : values)
-    pieces += value.size();
-  EXPECT_LT(pieces / values.size(), 25U);
+  EXPECT_LE(tier_mappings().size(), 200U);
 }
 
 }  // namespace

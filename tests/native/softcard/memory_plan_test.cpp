@@ -85,6 +85,8 @@ TEST(Cgroup, TheLowestMemoryLimitOfBothVersionsAndAllAncestorsCounts) {
   EXPECT_EQ(limit_after_writing("sys/fs/cgroup/pod/memory.max", "300\n"), 300U);
   EXPECT_EQ(limit_after_writing("sys/fs/cgroup/pod/card/memory.high", "200\n"), 200U);
   EXPECT_EQ(limit_after_writing("sys/fs/cgroup/memory.max", "100\n"), 100U);
+  EXPECT_EQ(limit_after_writing("sys/fs/cgroup/memory/memory.stat", "rss 7\nhierarchical_memory_limit 50\n"),
+            50U);
 }
 
 }  // namespace

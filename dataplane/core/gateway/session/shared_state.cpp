@@ -53,8 +53,11 @@ SharedState::SharedState(Limits initial_limits, Secrets namespace_secrets, std::
       secrets(std::move(namespace_secrets)),
       pidfd(open_pidfd(::getpid())),
       counters(workers) {
-  if (limits.has_memory_tier)
-    memory_tier = std::make_unique<memory::Tier>(counters.front().cell(Counter::memory_bytes_reclaimed));
+  if (limits.has_memory_tier) {
+    // A worker copies values faster than one thread faults small pages in.
+    memory_tier =
+        std::make_unique<memory::Tier>(counters.front().cell(Counter::memory_bytes_reclaimed), 2 * workers);
+  }
   if (!pidfd)
     log_event(Level::warning, "pidfd_unavailable", {{"fix", "use Linux 5.3 or newer and allow pidfd_open"}});
 }
