@@ -76,7 +76,7 @@ If you specify only drives, the host becomes a single server with a gateway. Wit
 existing cluster host, the cards join the cluster. If you specify no drives, the previous installation's drives are
 kept. A change that would discard cached blocks needs --discard-blocks.
 
-  --capacity SIZE        space to use on each drive (default: all of a device, half of a directory's free space)
+  --capacity SIZE        space to use on each drive (default: all of a device, up to half of the free space)
   --drives-per-card N    maximum number of drives in one card (default: as before, or 8)
   --drive-wait SECONDS   time that a card waits for a drive before starting empty without it (default: as before, or 300)
   --card-address ADDRESS IP or rdma://IP at which the cards listen; repeatable (default: as before, or --address)

@@ -10,7 +10,7 @@ import pwd
 import secrets
 import shutil
 import stat
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -52,11 +52,18 @@ log = get_logger("drives")
 # Marks a directory as the placeholder of an unavailable drive, and holds the reason. See prepare_node.py.
 UNAVAILABLE_FILE = "akv.unavailable"
 MIN_CAPACITY = 16 << 20
-# Default size limit of a file whose volume mainly serves other purposes. See `_default_capacity`.
+# Default size limit of a file whose volume mainly serves other purposes. See `_preferred_capacity`.
 _MAX_MODEST_CAPACITY = 64 << 30
 # A volume with more free space than this is shared by many users, or reports a made-up number.
 _MAX_PLAUSIBLE_SPACE = 256 << 40
 _UNKNOWN_SPACE = 1 << 62
+# A default size leaves this share of a file system free. A kubelet deletes images below 15 %, and evicts pods
+# below 10 %.
+_FREE_PERCENT = 20
+# Room for a new file's metadata and for the server's own files, which may be on the same file system.
+_OVERHEAD_BYTES = 4 << 20
+# Size limit of a default file on a file system that is too full for `_FREE_PERCENT`.
+_MAX_LAST_RESORT_CAPACITY = 1 << 30
 
 
 def choose_cards(  # noqa: PLR0913
@@ -323,20 +330,23 @@ class _NamedDrives:
         surviving = [card for card in self._previous if not set(card.drives) <= set(departed)]
         vacancies = [drive.capacity for card in surviving for drive in card.drives if drive in departed]
         by_size = {contents.size: contents.capacity for contents in found.values() if contents.capacity}
+        spares = _spare_space({path: self._claimed_bytes(contents) for path, contents in found.items()})
         capacities = {}
         for path, space in _usable_space(found, wanted).items():
             contents = found[path]
+            # A file that returns at its path keeps its size, which the user may have chosen.
+            room = space if path in self._by_path else min(space, spares.get(path, space))
             if contents.id in self._by_id and not (wanted and may_grow):
                 capacity = self._by_id[contents.id].capacity
             elif wanted or contents.capacity:
                 capacity = wanted or contents.capacity
-            elif fitting := [vacancy for vacancy in vacancies if vacancy <= space]:
+            elif fitting := [vacancy for vacancy in vacancies if vacancy <= room]:
                 capacity = max(fitting)
                 vacancies.remove(capacity)
             elif contents.size >= MIN_CAPACITY:
                 capacity = by_size.get(contents.size, contents.size)
             else:
-                capacity = self._default_capacity(path, space)
+                capacity = self._default_capacity(path, space, spares.get(path, space))
             capacities[path] = max(capacity, MIN_CAPACITY)
             is_formatted = contents.capacity > 0
             if (wanted or not is_formatted) and capacities[path] > max(space, contents.capacity):
@@ -346,7 +356,29 @@ class _NamedDrives:
                 )
         return capacities
 
-    def _default_capacity(self, path: Path, space: int) -> int:
+    def _claimed_bytes(self, contents: Contents) -> int:
+        """Return the size that a drive has without a default, or 0 if the drive needs one."""
+        if contents.id in self._by_id:
+            return self._by_id[contents.id].capacity
+        return contents.capacity or (contents.size if contents.size >= MIN_CAPACITY else 0)
+
+    def _default_capacity(self, path: Path, space: int, spare: int) -> int:
+        """Return a new file's size, given its part of the free `space` and of the `_spare_space`."""
+        preferred = self._preferred_capacity(path, space)
+        if spare >= MIN_CAPACITY:
+            return min(preferred, spare)
+        # `MIN_CAPACITY` is too small for the blocks of most models, so a large file system gives up 1 %.
+        total = shutil.disk_usage(nearest_existing(path)).total
+        capacity = max(min(preferred, total // 100, _MAX_LAST_RESORT_CAPACITY), MIN_CAPACITY)
+        log.warning(
+            f"A new cache file is small, because its file system has less than {_FREE_PERCENT} % to spare",
+            file=str(path),
+            size=format_bytes(capacity),
+            fix="set --capacity, or name another drive",
+        )
+        return capacity
+
+    def _preferred_capacity(self, path: Path, space: int) -> int:
         if path == self._trial:  # The state directory is usually on the system drive.
             return min(space // 4, _MAX_MODEST_CAPACITY)
         # The free space of a network volume is shared with others, and may be far above the user's quota.
@@ -400,6 +432,27 @@ def _usable_space(found: Mapping[Path, Contents], wanted: int | None) -> dict[Pa
         share = _free_space(path) // max(sharers[file_systems[path]], 1)
         spaces[path] = allocated + share
     return spaces
+
+
+def _spare_space(claims: Mapping[Path, int]) -> dict[Path, int]:
+    """Return the bytes that each new file may take, so that `_FREE_PERCENT` of its file system stay free.
+
+    `claims` has the size of each drive, which is 0 for a new file. The result may be negative.
+    """
+    by_file_system: dict[int, list[Path]] = defaultdict(list)
+    for path in itertools.filterfalse(Path.is_block_device, claims):
+        by_file_system[nearest_existing(path).stat().st_dev].append(path)
+    spares: dict[Path, int] = {}
+    for files in by_file_system.values():
+        new = [path for path in files if not claims[path]]
+        if not new:
+            continue
+        # A file that is sparse, or whose card has not started yet, will take more than it has now.
+        promised = sum(max(claims[path] - path.stat().st_blocks * 512, 0) for path in files if claims[path])
+        kept_free = shutil.disk_usage(nearest_existing(new[0])).total * _FREE_PERCENT // 100
+        spare = _free_space(new[0]) - promised - kept_free - _OVERHEAD_BYTES
+        spares |= dict.fromkeys(new, spare // len(new))
+    return spares
 
 
 def _free_space(path: Path) -> int:
