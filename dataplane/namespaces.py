@@ -35,9 +35,15 @@ log = get_logger("dataplane")
 
 
 class NamespacePublisher:
-    """Publishes the namespaces again whenever a client connects, or a generation or a secret changes."""
+    """Publishes the namespaces again whenever a client connects, or a generation or a secret changes.
 
-    def __init__(self, dataplane: Dataplane, generations: GenerationStore, state_dir: Path) -> None:
+    `shares_cards` is True if other gateways use the same cards.
+    """
+
+    def __init__(
+        self, dataplane: Dataplane, generations: GenerationStore, state_dir: Path, *, shares_cards: bool
+    ) -> None:
+        self._shares_cards = shares_cards
         self._dataplane = dataplane
         self._generations = generations
         self._path = state_dir / NAMES_FILE
@@ -82,6 +88,8 @@ class NamespacePublisher:
         # control plane knows the names of cleared namespaces, which can be too many for a card.
         cleared = set() if tenants else self._generations.cleared_names()
         named = {*self._served, *tenants}
+        if not self._shares_cards:
+            return named, cleared
         # Publishing a private generation would retire the blocks that the other gateways use.
         private = set(filter(self._generations.has_lost_generation, named | cleared))
         return named - private, cleared - private

@@ -163,7 +163,9 @@ async def serve(source: ConfigSource, dataplane: Dataplane, tier: MemoryTierSize
             work = [
                 generations.run(),
                 history.run(),
-                NamespacePublisher(dataplane, generations, Path(config.state_dir)).run(),
+                NamespacePublisher(
+                    dataplane, generations, Path(config.state_dir), shares_cards=config.shared_storage
+                ).run(),
                 source.watch(partial(_reload_secrets, dataplane)),
                 tier.follow(dataplane.counters, dataplane.set_memory_tier_size),
             ]

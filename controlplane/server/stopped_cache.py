@@ -256,8 +256,8 @@ def has_clears(paths: ServerPaths) -> bool:
 def forget_clears(paths: ServerPaths) -> None:
     """Delete a stopped server's record of clears, and with it the access to all of its blocks.
 
-    The marker beside the record stays. The next start therefore treats the clears as lost, and serves no
-    earlier block.
+    The marker beside the record stays. The next start therefore treats the clears as lost, serves no
+    earlier block, and empties the cards.
 
     Raises:
         ServerError: A server runs, or the directory is inaccessible.

@@ -139,7 +139,10 @@ def _loss_of(stored: StoredCard, saved: DriveList, planned: DriveList, condition
         return None
     if stored.label.other_format:
         return Loss(stored, Cause.OTHER_FORMAT, stored.label.other_format)
-    if stored.found and _lacks_clears(stored.label, saved, conditions):
+    # Unreachable blocks would only take space. A cluster's cards, which have no watermark, also hold the
+    # blocks of other gateways.
+    is_unreachable = stored.listed and conditions.has_damaged_clears and conditions.watermark is not None
+    if stored.found and (is_unreachable or _lacks_clears(stored.label, saved, conditions)):
         cause = Cause.REPAIR if stored.listed and conditions.has_damaged_clears else Cause.LOST_CLEARS
         return Loss(stored, cause, "the server has lost or given up a clear that may apply to them")
     if not _keeps_drives(stored, card):

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 from pathlib import Path
 
 import akv_client
 
+from controlplane.server.drives.inspection import count_blocks
+from controlplane.server.drives.plan import CARD_FILE
+from dataplane.saved_generations import GenerationsFile, LostClears, SavedGenerations
 from tests.support.addresses import LoopbackNet
 from tests.support.akv_command import START_TIMEOUT
 from tests.support.blocks import MIB, random_keys
@@ -48,6 +52,49 @@ def test_a_cleared_namespace_gives_up_its_space_after_a_restart(short_path: Path
         write(server, "busy", 3 * CAPACITY_MIB)
         listed = listed_mib(server)
         assert listed["idle"] == 8
+        assert listed["busy"] > CAPACITY_MIB / 2
+
+
+def prune(user: ServerUser) -> None:
+    assert user.akv("namespace", "prune", "--yes").returncode == 0
+
+
+def test_each_prune_leaves_the_card_as_new(short_path: Path) -> None:
+    short_path.chmod(0o755)
+    user = ServerUser(short_path / "user")
+    for _ in range(2):
+        with user.serve(f"--capacity={CAPACITY_MIB}M") as server:
+            write(server, "pruned", CAPACITY_MIB)
+            server.clear("other")
+        prune(user)
+        with user.serve() as server:
+            assert asyncio.run(count_blocks([server.directory / CARD_FILE])).values == 0
+            write(server, "kept", 8)
+    with user.serve() as server:
+        wait_for_mib(server, kept=8)
+        write(server, "cleared", CAPACITY_MIB)
+        server.clear("cleared")
+        wait_for_mib(server, kept=8, cleared=0)
+        write(server, "busy", 2 * CAPACITY_MIB)
+        assert listed_mib(server)["busy"] > CAPACITY_MIB / 2
+
+
+def test_blocks_that_outlived_a_prune_give_up_their_space(short_path: Path) -> None:
+    """An earlier release kept the pruned blocks, and went on under a private generation."""
+    short_path.chmod(0o755)
+    user = ServerUser(short_path / "user")
+    with user.serve(f"--capacity={CAPACITY_MIB}M") as server:
+        write(server, "pruned", CAPACITY_MIB)
+    work = user.directory / "server"
+    GenerationsFile(work).write(SavedGenerations(clears={}, lost=LostClears(nonce="0" * 32)))
+    user.own(work)
+    with user.serve() as server:
+        write(server, "kept", 8)
+    with user.serve() as server:
+        wait_for_mib(server, kept=8, pruned=0)
+        write(server, "busy", 2 * CAPACITY_MIB)
+        listed = listed_mib(server)
+        assert listed["kept"] == 8
         assert listed["busy"] > CAPACITY_MIB / 2
 
 

@@ -187,8 +187,12 @@ def test_a_card_lists_many_namespaces_with_long_names(cache: Cache) -> None:
 
 
 @pytest.mark.usefixtures("steady_memory")
-def test_the_memory_tier_evicts_cleared_blocks_first(cache: Cache) -> None:
+@pytest.mark.parametrize("was_pruned", [False, True])
+def test_the_memory_tier_evicts_cleared_blocks_first(cache: Cache, was_pruned: bool) -> None:
     cache.gateway.settings["memory_tier_size"] = 32 * MIB
+    if was_pruned:
+        cache.gateway.settings["shared_storage"] = False
+        (cache.gateway.directory / LOCAL_CLEARS_FILE).touch()
     cache.start()
 
     def fill_memory(client: Client, size: int) -> list[bytes]:
