@@ -106,7 +106,7 @@ STATS_HELP = {
     "prefix_copies_pending": "Copies of a prefix, or of one block from a peer, that have not finished.",
     "protocol_errors": "Sessions closed because the client sent an invalid or incomplete frame.",
     "puts_duplicate": "Stored blocks that the card already had.",
-    "puts_too_large": "Blocks not stored because they exceed the maximum value size.",
+    "puts_too_large": "Blocks not stored because they exceed the maximum value size or do not fit a card.",
     "region_bytes": "Memory that clients have registered for direct transfers.",
     "region_limit_bytes": "Limit on the memory that clients may register.",
     "regions_broken": "Registered memory regions that became unusable because their file was truncated.",

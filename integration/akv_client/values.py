@@ -23,7 +23,8 @@ class Status(IntEnum):
         OK: The value was read or stored.
         MISS: The key is not stored, or no valid value arrived in time.
         NOT_STORED: The write failed or was not confirmed in time.
-        TOO_LARGE: The value exceeds the gateway's `max_value_size`.
+        TOO_LARGE: The value exceeds the gateway's `max_value_size`, or half of a card. While other
+            namespaces fill the card, the limit is half of this namespace's share.
         TOO_SMALL: The buffer is shorter than the stored value.
     """
 

@@ -283,14 +283,19 @@ class FrameCodec {
   }
 
   // Decodes the reply to PUT, DELETE or ANCHOR.
-  static void decode_statuses(Frame& frame, const Reply& reply) {
+  void decode_statuses(Frame& frame, const Reply& reply) {
     Call& call = *frame.call;
     reply.check_length(frame.count * sizeof(EntryStatus));
     std::vector<uint64_t> results(frame.count, code(EntryStatus::not_stored));
     for (size_t i = 0; i < frame.count; ++i) {
       const auto status = reply.at<EntryStatus>(i);
-      if (status == EntryStatus::ok || status == EntryStatus::too_large) {
+      if (status == EntryStatus::ok) {
         results[i] = code(status);
+      } else if (status == EntryStatus::too_large) {
+        results[i] = code(status);
+        shared_.diagnostics.count_and_log_once(
+            Counter::too_large_values, 1,
+            "Not storing a value that exceeds half of a card, or of its namespace's share; raise --capacity");
       } else if (call.opcode == Opcode::put && status == EntryStatus::late) {
         mark_late(frame, i);
       } else if (call.opcode == Opcode::put && status != EntryStatus::not_stored &&

@@ -194,6 +194,7 @@ std::optional<nvme::Status> FileStore::status_without_write(const WriteRequest& 
   if (request.value.size > max_value_bytes()) return nvme::kCapacityExceeded;
   const auto status = check_store_options(contains(request.key), request.options);
   if (status != nvme::kSuccess) return status;
+  if (index_.exceeds_share(request.value)) return nvme::kKvInvalidValueSize;
   // A full volume may accept the write and then lose it, so storing would replace values that can be read.
   return file_.is_full() ? std::optional(nvme::kCapacityExceeded) : std::nullopt;
 }

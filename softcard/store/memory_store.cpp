@@ -39,6 +39,7 @@ nvme::Status MemoryStore::put(const nvme::KvKey& key, Value value, std::uint8_t 
   const auto old = entries_.find(key);
   const auto status = check_store_options(old != entries_.end(), options);
   if (status != nvme::kSuccess) return status;
+  if (exceeds_share(value, policy_, capacity_)) return nvme::kKvInvalidValueSize;
   Entry& entry = entries_[key];
   if (entry.handle != EvictionPolicy::kNone) policy_.erase(entry.handle);
   bytes_ = bytes_ - entry.value.size + value.size;

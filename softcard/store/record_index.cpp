@@ -68,6 +68,11 @@ std::optional<Location> RecordIndex::locate(const nvme::KvKey& key) const {
   return Location{*entry, segments_.info(entry->segment).sequence};
 }
 
+bool RecordIndex::exceeds_share(const Value& value) const {
+  const std::lock_guard lock(mutex_);
+  return softcard::exceeds_share(value, policy_, layout_.total_capacity());
+}
+
 bool RecordIndex::has_space(std::size_t keys) const {
   const std::lock_guard lock(mutex_);
   return keys_.size() + keys <= max_keys_;

@@ -36,6 +36,8 @@ class RecordIndex {
   // Returns the location of the key's record. Unlike find(), this also finds an evicted record that is still
   // in the log.
   [[nodiscard]] std::optional<Location> locate(const nvme::KvKey& key) const;
+  // See softcard::exceeds_share().
+  [[nodiscard]] bool exceeds_share(const Value& value) const;
   // Returns true if `keys` additional keys fit within max_keys.
   [[nodiscard]] bool has_space(std::size_t keys) const;
 

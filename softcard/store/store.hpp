@@ -57,6 +57,15 @@ struct StoreStats {
   return nvme::kSuccess;
 }
 
+// Returns true if `value` is a fragment of a value that is too large for its namespace's share of a card. The
+// later fragments of such a value would evict the earlier ones, after evicting other values for nothing.
+[[nodiscard]] inline bool exceeds_share(const Value& value, const EvictionPolicy& policy,
+                                        std::uint64_t capacity) noexcept {
+  const auto length = read_unsplit_length(value.view());
+  return length && !policy.fits_share(read_lineage(value.view()).namespace_id, *length,
+                                      assured_bytes(capacity), std::chrono::steady_clock::now());
+}
+
 // Calls may block on a drive, so a reactor uses AsyncStore. get() is thread-safe, as are the methods that
 // need no I/O: allocate(), lender(), find(), touch(), walk(), stats(), usage(), set_live_tag() and
 // max_value_bytes(). An implementation may require that only one thread calls put(), remove() and flush().
@@ -78,8 +87,8 @@ class Store {
   // Like contains(), but the eviction policy counts the call as a `use` of the value.
   [[nodiscard]] virtual bool touch(const nvme::KvKey& key, EvictionPolicy::Use use) = 0;
   // Stores the value. `options` are the NVMe Store options. Returns a check_store_options() status,
-  // kCapacityExceeded if the value is too large or the file system is full, or kInternalError on an I/O
-  // error.
+  // kCapacityExceeded if the value is too large or the file system is full, kKvInvalidValueSize if it
+  // exceeds_share(), or kInternalError on an I/O error.
   [[nodiscard]] virtual nvme::Status put(const nvme::KvKey& key, Value value, std::uint8_t options = 0) = 0;
   // Sets `value` and returns kSuccess on a hit. Otherwise returns kKvKeyDoesNotExist, kKvUnrecoveredError if
   // the record is corrupt and has been dropped, or kInternalError if a whole drive is unreadable.

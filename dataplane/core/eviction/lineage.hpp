@@ -5,6 +5,7 @@
 #include <array>
 #include <cstddef>
 #include <cstdint>
+#include <optional>
 #include <span>
 
 #include "base/bytes.hpp"
@@ -15,6 +16,11 @@ namespace akv {
 using ShortKey = std::array<std::byte, 6>;
 
 inline constexpr std::uint8_t kTrailingFlag = 0x80;
+
+// Returns the bytes for which a full card is sure to have room. The rest may be spare segments and garbage.
+[[nodiscard]] constexpr std::uint64_t assured_bytes(std::uint64_t capacity) noexcept {
+  return capacity / 2;
+}
 
 // A value's namespace and place in its dialog. This struct is stored on the drives. Its fields are untrusted.
 struct Lineage {
@@ -31,18 +37,30 @@ struct Lineage {
 };
 static_assert(sizeof(Lineage) == 12);
 
+[[nodiscard]] inline bool has_envelope(std::span<const std::byte> value) noexcept {
+  constexpr std::size_t envelope_bytes = 64;
+  const auto magic_and_version = as_byte_span("AKVE\x02");
+  return value.size() >= envelope_bytes &&
+         std::ranges::equal(value.first(magic_and_version.size()), magic_and_version);
+}
+
+// Returns the length of the whole value of which `value` is one of several fragments, or else nullopt.
+[[nodiscard]] inline std::optional<std::uint32_t> read_unsplit_length(
+    std::span<const std::byte> value) noexcept {
+  constexpr std::size_t fragment_count_offset = 8;
+  constexpr std::size_t total_length_offset = 52;
+  if (!has_envelope(value) || load_le<std::uint16_t>(&value[fragment_count_offset]) <= 1) return std::nullopt;
+  return load_le<std::uint32_t>(&value[total_length_offset]);
+}
+
 // Parses the envelope at the start of `value`. A value without an envelope has no parent and belongs to
 // namespace 0.
 [[nodiscard]] inline Lineage read_lineage(std::span<const std::byte> value) noexcept {
-  constexpr std::size_t envelope_bytes = 64;
   constexpr std::size_t flags_offset = 5;
   constexpr std::size_t fragment_index_offset = 6;
   constexpr std::size_t parent_offset = 10;
   constexpr std::size_t namespace_offset = 48;
-  const auto magic_and_version = as_byte_span("AKVE\x02");
-  if (value.size() < envelope_bytes ||
-      !std::ranges::equal(value.first(magic_and_version.size()), magic_and_version))
-    return {};
+  if (!has_envelope(value)) return {};
   Lineage lineage{.namespace_id = load_le<std::uint32_t>(&value[namespace_offset]),
                   .flags = load_le<std::uint8_t>(&value[flags_offset])};
   if (load_le<std::uint16_t>(&value[fragment_index_offset]) != 0) lineage.later_segment = 1;

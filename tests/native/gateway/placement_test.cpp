@@ -103,8 +103,8 @@ TEST_F(GatewayPlacement, GrowingDialogsStayOnOneCard) {
 
 TEST_F(GatewayPlacement, NewDialogsFollowCardCapacity) {
   for (ScriptedQueue& card : harness.cards.queues)
-    card.capacity = 100;
-  queue(2).capacity = 700;
+    card.capacity = 100U << 20U;
+  queue(2).capacity = 700U << 20U;
   for (unsigned key = 0; key < 300; ++key)
     store({key});
   EXPECT_NEAR(queue(2).submitted[card::IoOp::store], 210, 30);

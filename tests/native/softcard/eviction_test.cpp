@@ -202,6 +202,19 @@ TEST_F(Policy, RetiredValuesGoFirstAndHaveNoShare) {
   EXPECT_EQ(evict(2), (Blocks{1, 2}));
 }
 
+TEST_F(Policy, ValueFitsIfActiveNamespacesCanKeepAsMuch) {
+  add(1, 0, 1);
+  add(11, 0, 2);
+  add(12, 11, 2);
+  add(13, 12, 2);
+  add(21, 0, 3, 5);
+  policy.set_live_tag(3, 6, now);
+  EXPECT_TRUE(policy.fits_share(4, 2000, 5000, now));
+  EXPECT_FALSE(policy.fits_share(4, 2001, 5000, now));
+  EXPECT_TRUE(policy.fits_share(2, 4000, 5000, now));
+  EXPECT_TRUE(policy.fits_share(4, 5000, 5000, now + kDefaultShareTimeout));
+}
+
 TEST_F(Policy, GenerationThatStaysInUseOrIsNamedAgainIsLive) {
   add(1, 0, 1, 5);
   add(2, 0, 2, 5);

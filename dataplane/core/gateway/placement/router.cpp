@@ -2,9 +2,11 @@
 
 #include <algorithm>
 #include <bit>
+#include <limits>
 #include <utility>
 #include <vector>
 
+#include "eviction/lineage.hpp"
 #include "gateway/placement/serve.hpp"
 
 namespace akv::gateway {
@@ -27,6 +29,18 @@ std::uint64_t Router::smallest_card_bytes() const {
     if (bytes != 0 && (smallest == 0 || bytes < smallest)) smallest = bytes;
   }
   return smallest;
+}
+
+std::uint64_t Router::max_value_bytes() const {
+  constexpr auto unlimited = std::numeric_limits<std::uint64_t>::max();
+  const UsableCards cards = context_.dispatcher.usable_cards();
+  std::uint64_t largest = 0;
+  for (Slot slot = 0; slot < kSlots; ++slot) {
+    if (!contains(cards.mask, slot)) continue;
+    if (cards.capacities[slot] == 0) return unlimited;
+    largest = std::max(largest, cards.capacities[slot]);
+  }
+  return largest != 0 ? assured_bytes(largest) : unlimited;
 }
 
 // On the wire, `anchor` and `previous` are sent as the last key of the prefix, so move that key to its field.

@@ -25,6 +25,9 @@ class Router {
   // Returns the capacity of the smallest card on which a new dialog may be placed, or 0 if no such card has
   // reported its capacity.
   [[nodiscard]] std::uint64_t smallest_card_bytes() const;
+  // Returns the size above which no usable card could keep a value. Without a card, or with a card that has
+  // not reported its capacity, there is no limit.
+  [[nodiscard]] std::uint64_t max_value_bytes() const;
 
  private:
   void interpret_prefix(Request& request);

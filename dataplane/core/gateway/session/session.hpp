@@ -109,6 +109,7 @@ class Session final : private FdHandler, private RequestSink {
   void handle_transfer(const Frame& frame, Op op);
   [[nodiscard]] std::span<std::byte> inline_values(Request& request, const TransferBody& body,
                                                    const Frame& frame);
+  void refuse_large_values(Request& request) const;
   void limit_write_rate(Request& request);
   void handle_keys(const Frame& frame, Op op);
   [[nodiscard]] bool is_prompt_lookup(const wire::Header& header) const noexcept;
