@@ -9,7 +9,7 @@ import typer
 
 from akv.v1 import cache_pb2
 from clustercli.groups import new_group
-from clustercli.output import to_document
+from clustercli.output import escape_controls, to_document
 from clustercli.render import cache as render_cache
 from clustercli.session import WRITE_SECONDS, WatchEvery, WatchFlag, Yes, confirm, session_of
 
@@ -34,6 +34,8 @@ def clear(context: typer.Context, name: Annotated[str, typer.Argument(help="The 
     session = session_of(context)
     response = session.call("namespace clear", cache_pb2.ClearNamespaceRequest(name=name), WRITE_SECONDS)
     session.show(to_document(response.namespace), partial(render_cache.cleared_text, program=session.program))
+    for path, reason in sorted(response.unmarked_drives.items()):
+        typer.echo(escape_controls(render_cache.unmarked_text(path, reason, session.program)), err=True)
 
 
 def prune(context: typer.Context, yes: Yes = False) -> None:

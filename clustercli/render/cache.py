@@ -51,6 +51,14 @@ def cleared_text(namespace: dict[str, Any], program: str = "clustercli") -> str:
     return f"{text} `{program} namespace list` shows whether any gateway is still behind."
 
 
+def unmarked_text(path: str, reason: str, program: str) -> str:
+    return (
+        f"{program}: warning: {path} has no mark of the clear ({reason}), so a server with another --dir "
+        "would serve its cleared blocks. Unless you have erased the drive, make it available and restart "
+        "this server."
+    )
+
+
 def pruned_text(document: dict[str, Any]) -> str:
     return f"Freed {document['freed']} records. {document['kept']} namespaces with clients keep their blocks."
 

@@ -61,7 +61,11 @@ class _Handlers:
                 "nothing was cleared, because a later release wrote this server's files; run it"
             )
         namespace = await clear_namespace(self._gateway, self._server.discovery, call.request.name)
-        return cache_pb2.ClearNamespaceResponse(namespace=namespace)
+        unmarked = dict(await self._server.clear_marker.update())
+        for card in self._server.cards:
+            if not await card.is_live():
+                unmarked |= {str(drive.path): "its card is not running" for drive in card.spec.drives}
+        return cache_pb2.ClearNamespaceResponse(namespace=namespace, unmarked_drives=unmarked)
 
     async def get_card_usage(self, _call: Call) -> pb.GetCardUsageResponse:
         own, status = await asyncio.gather(self._server.usage(), self._gateway.status())

@@ -29,6 +29,7 @@ from controlplane.server.child import HANG_SECONDS
 from controlplane.server.confirmation import Change
 from controlplane.server.drives.access import DriveAccess
 from controlplane.server.drives.plan import CardSpec, disk_share
+from controlplane.server.drives.unused import ClearMarker, MarkDrives
 from controlplane.server.endpoint import Endpoint
 from controlplane.server.errors import ServerError
 from controlplane.server.gateway import Gateway
@@ -40,6 +41,7 @@ from controlplane.server.peers.reads import PeerReads
 from controlplane.server.peers.source import PeerCards
 from controlplane.server.settings import SettingsSource
 from controlplane.server.validation import Baseline, host_defaults, require_runnable
+from dataplane.saved_generations import GenerationsFile
 
 _FIRST_CARD_PORT = 4420
 _METRICS_PORT = 9557
@@ -71,6 +73,7 @@ class ServerOptions:
         unconfirmed: The change that the server starts without, because it would discard blocks.
         held_serials: The cards that are not started because of `unconfirmed`.
         has_later_files: A later release has written the server's files, so the server must not change them.
+        mark_unused: Records a clear on the known drives that no card uses, if there are any.
     """
 
     paths: ServerPaths
@@ -88,6 +91,7 @@ class ServerOptions:
     unconfirmed: Change | None = None
     held_serials: Sequence[str] = ()
     has_later_files: bool = False
+    mark_unused: MarkDrives | None = None
 
 
 class Server:
@@ -122,6 +126,7 @@ class Server:
         self.mode.prepare()
         in_cluster = isinstance(self.mode, ClusterMember)
         self.clears = StartingClears(self.paths.work, self.mode.peers, in_cluster=in_cluster)
+        self.clear_marker = ClearMarker(GenerationsFile(self.paths.work), options.mark_unused)
         self._reservations = ExitStack()
         self._dataplane_port = self._reserve_port()
         self.card_host = CardHost(self.paths.card_records)

@@ -107,4 +107,15 @@ void label_drive(const std::filesystem::path& path, std::uint64_t id, int descri
   drive.write_label({.drives = 0});
 }
 
+void mark_drive(const std::filesystem::path& path, std::uint64_t watermark, int descriptor) {
+  Drive drive(path, {.descriptor = descriptor});
+  auto label = drive.label();
+  if (!label || !is_intact(*label))
+    throw std::runtime_error("file " + path.string() + " has no label that this release can change");
+  if (label->watermark >= watermark) return;
+  drive.require_no_remote_card();
+  label->watermark = watermark;
+  drive.write_label(*label);
+}
+
 }  // namespace akv::softcard

@@ -1,5 +1,5 @@
-// The `inspect`, `count` and `label` commands, which `akv serve` uses to examine a drive's contents and to
-// claim a blank drive.
+// The `inspect`, `count`, `label` and `mark` commands, which `akv serve` uses on drives outside of a running
+// card.
 #pragma once
 
 #include <cstdint>
@@ -31,5 +31,9 @@ void count_card(const std::vector<std::filesystem::path>& paths);
 // Writes a label that gives the drive `id` but assigns it to no card. Throws std::runtime_error if the drive
 // is in use, or is not blank and `force` is false. See Drive::OpenOptions for `descriptor`.
 void label_drive(const std::filesystem::path& path, std::uint64_t id, int descriptor, bool force);
+
+// Raises the watermark (see CardFileSpec) in the label of a stopped card's drive. Throws std::runtime_error
+// if the drive is in use, cannot be written, or has no intact label of this release's format.
+void mark_drive(const std::filesystem::path& path, std::uint64_t watermark, int descriptor);
 
 }  // namespace akv::softcard

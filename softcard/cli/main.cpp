@@ -307,6 +307,7 @@ struct DriveArguments {
   int descriptor{-1};
   bool force{false};
   std::uint64_t id{0};
+  std::uint64_t watermark{0};
 };
 
 void add_drive_commands(CLI::App& app, DriveArguments& arguments) {
@@ -322,6 +323,10 @@ void add_drive_commands(CLI::App& app, DriveArguments& arguments) {
   label.add_option("--descriptor", arguments.descriptor,
                    "For a supervisor: the drive's inherited descriptor");
   label.add_flag("--force", arguments.force, "Also accept a drive with data, which a card then overwrites");
+  auto& mark = *app.add_subcommand("mark", "Record a clear on the drive of a stopped card");
+  mark.add_option("path", arguments.path, "File or block device")->required();
+  mark.add_option("watermark", arguments.watermark, "The number in the card's --watermark-file")->required();
+  mark.add_option("--descriptor", arguments.descriptor, "For a supervisor: the drive's inherited descriptor");
 }
 
 Address listen_address(const std::string& text) {
@@ -603,6 +608,8 @@ int main(int argc, char** argv) {
   if (app.got_subcommand("count")) return run([&] { count_card(drive_paths(drive.paths)); });
   if (app.got_subcommand("label"))
     return run([&] { label_drive(drive.path, drive.id, drive.descriptor, drive.force); });
+  if (app.got_subcommand("mark"))
+    return run([&] { mark_drive(drive.path, drive.watermark, drive.descriptor); });
   if (serve.print_min_memory)
     return run([&] { std::cout << min_card_memory(to_options(serve).card) << "\n"; });
   return run([&] { serve_or_explain(to_options(serve)); });

@@ -108,6 +108,11 @@ async def label_drive(
     return drive_id
 
 
+async def mark_drive(path: Path, watermark: int, *, descriptor: int) -> None:
+    """Raise the watermark on the drive of a stopped card. See `inspect_drive` for arguments and errors."""
+    await _ask_card(path, "mark", str(watermark), "--descriptor=0", descriptor=descriptor)
+
+
 async def erase_signatures(device: Path) -> None:
     """Erase every signature that blkid would find. wipefs refuses a device that is mounted or claimed."""
     wipefs = _system_program("wipefs")
