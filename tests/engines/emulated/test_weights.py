@@ -177,6 +177,16 @@ def test_call_that_changes_nothing_costs_no_hits(testbed: EmulatedTestbed) -> No
     assert engine.complete(continued).external_tokens == 3 * STORED
 
 
+def test_last_request_that_ends_during_a_check_is_forgotten(testbed: EmulatedTestbed) -> None:
+    engine = testbed.engine(DENSE)
+    engine.complete(testbed.tokens(1))
+    request = engine.submit(testbed.tokens(1), max_tokens=STORED)
+    engine.update_weights(0)
+    engine.step()  # This step starts the check, and the next one is scheduled before its report arrives.
+    engine.abort(request)
+    testbed.assert_clean(engine)
+
+
 @pytest.mark.parametrize("reset_first", [False, True])
 def test_routers_see_the_usual_hashes_after_an_update_with_a_reset(
     testbed: EmulatedTestbed, reset_first: bool
