@@ -3,18 +3,24 @@
 from __future__ import annotations
 
 import ctypes
+import os
 import sys
 import threading
 from collections.abc import Callable
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor
 from functools import cache
+from queue import SimpleQueue
 from typing import TypeVar
 
 _Result = TypeVar("_Result")
+_RESERVE_NAME = "akv-reserve"
 
 
 def run_in_background(work: Callable[[], _Result]) -> Future[_Result]:
-    """Run `work` on a new daemon thread, which unlike an executor's thread does not delay process exit."""
+    """Run `work` on a new daemon thread, which unlike an executor's thread does not delay process exit.
+
+    While the process can start no thread, as at its container's pids limit, a reserve thread runs the work.
+    """
     future: Future[_Result] = Future()
 
     def run() -> None:
@@ -24,8 +30,37 @@ def run_in_background(work: Callable[[], _Result]) -> Future[_Result]:
         except Exception as error:  # noqa: BLE001 - the future raises it
             future.set_exception(error)
 
-    threading.Thread(target=run, name="akv-background", daemon=True).start()
+    reserve = None
+    try:
+        reserve = _reserve_thread(os.getpid())
+        threading.Thread(target=run, name="akv-background", daemon=True).start()
+    except RuntimeError:
+        # Work on the reserve thread may wait for the work that it starts.
+        if reserve is None or threading.current_thread().name == _RESERVE_NAME:
+            run()
+        else:
+            reserve.put(run)
     return future
+
+
+@cache
+def _reserve_thread(_pid: int) -> SimpleQueue[Callable[[], None]]:
+    """Start the reserve thread, and return its queue. A forked process needs a thread of its own."""
+    queue: SimpleQueue[Callable[[], None]] = SimpleQueue()
+
+    def serve() -> None:
+        while True:
+            queue.get()()
+
+    threading.Thread(target=serve, name=_RESERVE_NAME, daemon=True).start()
+    return queue
+
+
+def start_executor(name: str, prepare: Callable[[], None]) -> ThreadPoolExecutor:
+    """Return an executor whose only thread starts now, so that a later shortage of threads fails no call."""
+    executor = ThreadPoolExecutor(1, name, prepare)
+    executor.submit(lambda: None)
+    return executor
 
 
 def disable_openmp() -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import secrets
 import weakref
 from collections.abc import Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from dataclasses import dataclass, replace
 
 import torch
@@ -18,7 +18,7 @@ from vllm.logger import init_logger
 from vllm.multimodal.inputs import MultiModalFeatureSpec, MultiModalKwargsItem
 from vllm.v1.request import Request
 
-from akv_client.identity.background import disable_openmp
+from akv_client.identity.background import disable_openmp, start_executor
 from akv_client.vllm import compat
 
 logger = init_logger("vllm.akv")
@@ -94,7 +94,7 @@ class MediaIdentifier:
         self._config = config
         self._remembered: dict[str, Media] = {}
         self._name_suffix = ""
-        self._thread = ThreadPoolExecutor(1, "akv-media", disable_openmp)
+        self._thread = start_executor("akv-media", disable_openmp)
 
     def identify(self, request: Request) -> Future[Sequence[Media]]:
         """Start hashing a request's media, without blocking.

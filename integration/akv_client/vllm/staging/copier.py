@@ -15,7 +15,7 @@ import logging
 import math
 from array import array
 from collections.abc import Mapping, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from contextlib import suppress
 from functools import lru_cache
 from itertools import groupby
@@ -24,7 +24,12 @@ from typing import NamedTuple
 
 import torch
 
-from akv_client.identity.background import disable_openmp, find_torch_function, run_in_background
+from akv_client.identity.background import (
+    disable_openmp,
+    find_torch_function,
+    run_in_background,
+    start_executor,
+)
 from akv_client.transfer.gateway import Block, memory_at
 from akv_client.vllm.chunks.geometry import Slice
 from akv_client.vllm.staging.host_buffers import Fence
@@ -258,7 +263,7 @@ class Copier:
         self._host_index = torch.empty(pages, dtype=torch.int64, device="cpu")
         self._device_index = allocate_scratch(self._host_index.nbytes, device).view(torch.int64)
         self._operands: dict[tuple[Slice, int, tuple[int, ...], int | None], _Operands] = {}
-        self._thread = ThreadPoolExecutor(1, "akv-copier", _prepare_thread, (device,))
+        self._thread = start_executor("akv-copier", lambda: _prepare_thread(device))
 
     def copy(self, kv_slice: Slice, blocks: Sequence[int], host: Block) -> Future[None]:
         """Start a copy without blocking. The copy does not wait for the model's stream: see `record_fence`.
