@@ -10,6 +10,8 @@ from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 
+from controlplane.base.threads import start_process
+
 # Time to wait for a killed command's pipes to close.
 REAP_SECONDS = 2.0
 # Limits per output line: bytes buffered, and characters passed to the caller.
@@ -56,7 +58,7 @@ async def bounded_process(
     """
     name = display_name or command[0]
     try:
-        process = await asyncio.create_subprocess_exec(
+        process = await start_process(
             *command,
             stdin=asyncio.subprocess.DEVNULL,
             stdout=asyncio.subprocess.PIPE,

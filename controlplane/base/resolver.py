@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import asyncio
 import socket
-import threading
 from concurrent.futures import Future
+from functools import partial
 
 from controlplane.base.addresses import is_ip_address
+from controlplane.base.threads import start_daemon_thread
 
 MAX_LOOKUPS = 256
 
@@ -46,7 +47,11 @@ def _start_lookup(name: str) -> Future[tuple[str, ...]]:
     # A running future cannot be cancelled, so one caller's timeout does not affect other callers.
     lookup.set_running_or_notify_cancel()
     _lookups[name] = lookup
-    threading.Thread(target=_look_up, args=(name, lookup), name="resolver", daemon=True).start()
+    try:
+        start_daemon_thread(partial(_look_up, name, lookup), "resolver")
+    except OSError as error:
+        del _lookups[name]
+        raise ResolveError(f"{name} was not resolved: {error.strerror}") from error
     return lookup
 
 

@@ -14,6 +14,9 @@ class ServerAlarm(StrEnum):
     """The server or its gateway is starting. The alarm ends when every process serves or has failed."""
     SOCKET_MISSING = "socket-missing"
     """The gateway's socket was moved or deleted, so no new engine can connect."""
+    THREAD_LIMIT = "thread-limit"
+    """The server can start no thread or process. It keeps serving, but could not restart a card or the
+    gateway."""
     RELOAD_FAILED = "reload-failed"
     """The server has refused its new settings, and its next start would fail."""
     CHANGE_UNCONFIRMED = "change-unconfirmed"

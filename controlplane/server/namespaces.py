@@ -16,6 +16,7 @@ from controlplane.base.backoff import Deadline
 from controlplane.base.config.errors import ConfigError
 from controlplane.base.disk_errors import error_text, require_free_space
 from controlplane.base.request_errors import InvalidRequest, NotFound, ResourceExhausted, Unavailable
+from controlplane.base.threads import THREAD_LIMIT_REMEDY, thread_shortage
 from controlplane.gateway.config.namespace_secrets import load_namespace_secrets
 from controlplane.gateway.config.schema import GatewayConfig
 from controlplane.gateway.dataplane import DataplaneError
@@ -98,6 +99,8 @@ async def _wait_for_peers(gateway: Gateway, discovery: Discovery, name: str) -> 
 
 def _clear(config: GatewayConfig, name: str) -> None:
     secret = _secret(config, name)
+    if shortage := thread_shortage():  # The client needs a thread.
+        raise Unavailable(f"nothing was cleared: {shortage}; {THREAD_LIMIT_REMEDY}")
     try:
         require_free_space(Path(config.state_dir))
     except OSError as error:

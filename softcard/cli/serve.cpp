@@ -16,6 +16,7 @@
 #include <utility>
 #include <vector>
 
+#include "base/disposal.hpp"
 #include "base/events.hpp"
 #include "base/reactor.hpp"
 #include "base/release.hpp"
@@ -340,6 +341,7 @@ void run_card(const ServeOptions& options) {
   const CardRegistration registration(options.state_dir, starting);
   Reactor reactor;
   StopSignals signals(reactor, kShutdownTimeout);
+  reserve_disposal_thread();  // after `signals`, whose mask the thread must inherit
   FaultInjector faults;
   const auto spec = file_spec_of(card, options, starting, faults);
   auto opened = wait_for_storage(card, spec, starting, registration, signals);

@@ -26,6 +26,7 @@ from clustercli.dashboard.state import DashboardState
 from clustercli.output import escape_controls
 from clustercli.session import READ_SECONDS, Output, Session, WatchEvery, WatchFlag, Yes, confirm
 from clustercli.target import ADMIN_SOCKET, Target
+from controlplane.base.threads import THREAD_LIMIT_REMEDY, thread_shortage
 from controlplane.gateway.server_paths import (
     DIRECTORY_VARIABLE,
     SYSTEM_PATHS,
@@ -236,3 +237,5 @@ def _require_reachable(socket: Path) -> None:
             EXIT_UNREACHABLE,
             transient=True,
         )
+    if shortage := thread_shortage():  # gRPC needs threads of its own.
+        raise CallError(f"cannot ask the server: {shortage}; {THREAD_LIMIT_REMEDY}", EXIT_UNREACHABLE)

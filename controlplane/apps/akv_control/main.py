@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
 
 import uvloop
 
+from controlplane.base.grpc_loop import run_grpc_loop
 from controlplane.base.logging import get_logger, log_start
 from controlplane.base.probes import ProbeAddressError, serve_probes
 from controlplane.base.tasks import until_first
+from controlplane.base.threads import THREAD_LIMIT_REMEDY, thread_shortage
 from controlplane.cluster.gateway.source import EtcdCards
 from controlplane.gateway.config.checks import CONTROL_CHECKS
 from controlplane.gateway.config.program import exit_with, handle_signals, start_program
@@ -21,6 +24,7 @@ from controlplane.gateway.state import StateDir, StateError
 
 PROGRAM = "akv-control"
 EXIT_STATE = 3
+_THREAD_PROBE_SECONDS = 2.0
 
 _DESCRIPTION = (
     "Gateway control process. Reads cards and their health from etcd, pushes slot plans to the dataplane, "
@@ -34,12 +38,14 @@ exit codes:
   3  state_dir is unusable or locked by another akv-control
 """
 
+log = get_logger("gateway")
+
 
 def main(arguments: Sequence[str] | None = None) -> None:
     source = start_program(PROGRAM, _DESCRIPTION, _EXIT_CODES, CONTROL_CHECKS, arguments)
     try:
         with StateDir(Path(source.config.state_dir)) as state:
-            uvloop.run(_serve(source, state))
+            run_grpc_loop(_serve(source, state), uvloop.new_event_loop)
     except StateError as error:
         exit_with(f"{source.path.name}: {error}", EXIT_STATE)
     except ProbeAddressError as error:
@@ -56,5 +62,17 @@ async def _serve(settings: ConfigSource, state: StateDir) -> None:
         probes = serve_probes(config.metrics, loop.watchdog.problem, stop, lambda: loop.status.text)
         await stack.enter_async_context(probes)
         log_start()
-        await until_first(loop.run(), stop.wait())
-    get_logger("gateway").info("Stopped")
+        await until_first(loop.run(), _log_thread_shortages(), stop.wait())
+    log.info("Stopped")
+
+
+async def _log_thread_shortages() -> None:
+    previous = None
+    while True:
+        shortage = thread_shortage()
+        if shortage and not previous:
+            log.warning("Thread limit reached", reason=shortage, fix=THREAD_LIMIT_REMEDY)
+        elif previous and not shortage:
+            log.info("Threads can be started again")
+        previous = shortage
+        await asyncio.sleep(_THREAD_PROBE_SECONDS)

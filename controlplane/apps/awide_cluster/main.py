@@ -19,6 +19,7 @@ from controlplane.base.config.errors import ConfigError
 from controlplane.base.disk_errors import error_text, is_disk_error
 from controlplane.base.extras import require_extra
 from controlplane.base.files import ForeignDataError
+from controlplane.base.grpc_loop import run_grpc_loop
 from controlplane.base.logging import configure_logging, log_start
 from controlplane.base.probes import ProbeAddressError
 from controlplane.base.request_errors import RequestError, Unavailable
@@ -85,10 +86,8 @@ def run(
     log_start()
     try:
         check_directories(settings)
-        # uvloop is avoided: it forks with gRPC's fork handlers active, which can crash a child before exec.
-        # asyncio uses vfork, which runs no handlers.
         with lock_state_dir(settings.state_dir):
-            asyncio.run(_serve(settings))
+            run_grpc_loop(_serve(settings))
     except (MembershipFileError, CredentialsError, ForeignDataError) as error:
         _exit_with_error(str(error), EXIT_BAD_CONFIG)
     except EtcdBinaryError as error:

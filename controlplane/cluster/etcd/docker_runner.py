@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -18,6 +17,7 @@ import requests
 from docker.errors import DockerException, ImageNotFound, NotFound
 
 from controlplane.base.logging import ChangeDetector, get_logger
+from controlplane.base.threads import ReservedThreadPool
 from controlplane.cluster.etcd.binary import check_version
 from controlplane.cluster.etcd.runner import (
     LOG_FILE,
@@ -58,7 +58,7 @@ class DockerRunner:
         self._socket = socket
         self._image = image
         self._owner = owner
-        self._thread = ThreadPoolExecutor(1, thread_name_prefix="docker")
+        self._thread = ReservedThreadPool(1, "docker")
         self._client: docker.APIClient | None = None
         self._version_checked = False
         self._container = ""

@@ -20,6 +20,7 @@ from typing import Literal, Protocol
 from controlplane.base.child_guard import guard_prefix
 from controlplane.base.files import check_files, claim_files, sync_path
 from controlplane.base.logging import get_logger
+from controlplane.base.threads import start_process
 from controlplane.cluster.etcd.data_dir import claim_data_dir, claim_idle_data_dir
 from controlplane.cluster.etcd.wal import has_data
 
@@ -234,7 +235,7 @@ class ProcessRunner:
         self._log_dir, self._log_start = config.log_dir, log_size(config.log_dir / LOG_FILE)
         descriptor = os.open(config.log_dir / OUTPUT_FILE, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
         try:
-            self._process = await asyncio.create_subprocess_exec(
+            self._process = await start_process(
                 *guard_prefix(),
                 str(program),
                 *etcd_arguments(config),

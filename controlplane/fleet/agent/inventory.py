@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import platform
 from collections.abc import Callable, Iterable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -18,6 +17,7 @@ from typing import Any
 from akv.v1 import agent_pb2
 from controlplane.base.logging import get_logger
 from controlplane.base.tasks import cancel_and_wait, wait_for_event
+from controlplane.base.threads import ReservedThreadPool
 from controlplane.base.verbs import adapter_problems, load_pyverbs
 from controlplane.base.version import package_version
 from controlplane.fleet.agent.commands import FEATURES
@@ -201,7 +201,7 @@ class Inventory:
         # Query the ports in parallel. If the subnet manager is dead, every query times out, and sequential
         # timeouts could add up to more than STUCK_SECONDS.
         ports = read_ports(self._sys)
-        with ThreadPoolExecutor(len(ports) or 1) as pool:
+        with ReservedThreadPool(len(ports) or 1) as pool:
             found = pool.map(query_subnet_managers, ports)
             return dict(zip(((port.hca, port.port) for port in ports), found, strict=True))
 

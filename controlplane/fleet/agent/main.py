@@ -13,6 +13,7 @@ from typing import TextIO
 from controlplane.base.config.cli import EXIT_CONFIG, parse_config_arguments
 from controlplane.base.config.errors import ConfigError
 from controlplane.base.extras import require_extra
+from controlplane.base.grpc_loop import run_grpc_loop
 from controlplane.base.logging import configure_logging, get_logger, log_start
 from controlplane.base.output import queue_stderr
 from controlplane.fleet.agent.logs import RotatingLog
@@ -77,8 +78,7 @@ def _run(config: AgentConfig) -> int:
         with AgentState(Path(config.state_dir)) as state:
             configure_logging(PROGRAM, stream=Tee(state.log, queue_stderr()))  # type: ignore[arg-type]
             log_start()
-            # Avoid uvloop: it forks with gRPC's fork handlers active, which can crash the child before exec.
-            asyncio.run(_serve(config, state))
+            run_grpc_loop(_serve(config, state))
     except StateError as error:
         print(f"{PROGRAM}: {error}", file=sys.stderr)
         return EXIT_STATE

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import os
-import threading
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from pathlib import Path
 from typing import TypeVar
 
 from controlplane.base.bounded_command import CommandError, bounded_process, last_lines
+from controlplane.base.threads import start_daemon_thread
 
 T = TypeVar("T")
 
@@ -35,7 +35,10 @@ def in_thread(read: Callable[[], T]) -> asyncio.Future[T]:
     future = asyncio.wrap_future(result)
     # Retrieve the exception, to avoid a warning if nothing awaits the future.
     future.add_done_callback(lambda _: future.cancelled() or future.exception())
-    threading.Thread(target=work, daemon=True, name="discovery").start()
+    try:
+        start_daemon_thread(work, "discovery")
+    except OSError as error:
+        result.set_exception(error)
     return future
 
 

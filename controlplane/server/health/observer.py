@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from controlplane.base.threads import THREAD_LIMIT_REMEDY, thread_shortage
 from controlplane.gateway.server_paths import link_of_socket
 from controlplane.health.card_cli import ListedCard
 from controlplane.health.card_metrics import Reading
@@ -41,6 +42,10 @@ async def observe(server: Server) -> Snapshot:
         remedy = "correct the settings and reload again; the previous settings remain in effect"
         alarms.append(
             Alarm("warning", ServerAlarm.RELOAD_FAILED, socket.gethostname(), server.reload_error, remedy)
+        )
+    if shortage := thread_shortage():
+        alarms.append(
+            Alarm("warning", ServerAlarm.THREAD_LIMIT, socket.gethostname(), shortage, THREAD_LIMIT_REMEDY)
         )
     if change := server.options.unconfirmed:
         alarms.append(change_alarm(socket.gethostname(), change.token, change.loss))

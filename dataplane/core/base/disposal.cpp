@@ -3,15 +3,14 @@
 #include <sys/syscall.h>
 #include <unistd.h>
 
+#include <condition_variable>
 #include <csignal>
 #include <ctime>
 #include <deque>
 #include <mutex>
-#include <string_view>
 #include <system_error>
 #include <utility>
 
-#include "base/events.hpp"
 #include "base/helper_thread.hpp"
 
 namespace akv {
@@ -48,7 +47,7 @@ class Interrupter {
 };
 
 // Objects that await destruction. An object stays here until its disposal thread starts. If that thread could
-// not be created, the next disposal thread destroys the object.
+// not be created, the reserve thread destroys the object.
 struct Pending {
   void add(std::shared_ptr<void> garbage) {
     const std::lock_guard lock(mutex);
@@ -61,8 +60,13 @@ struct Pending {
     objects.pop_front();
     return garbage;
   }
+  void wait_for_object() {
+    std::unique_lock lock(mutex);
+    lacks_thread.wait(lock, [this] { return !objects.empty(); });
+  }
 
   std::mutex mutex;
+  std::condition_variable lacks_thread;
   std::deque<std::shared_ptr<void>> objects;
 };
 
@@ -72,20 +76,33 @@ Pending& pending() {
   return *instance;
 }
 
+void destroy_pending() {
+  const Interrupter interrupter;
+  while (auto next = pending().take())
+    next.reset();
+}
+
 }  // namespace
 
 void destroy_in_background(std::shared_ptr<void> garbage) {
   pending().add(std::move(garbage));
   try {
-    start_helper_thread("akv-disposal", [] {
-      const Interrupter interrupter;
-      while (auto next = pending().take())
-        next.reset();
-    });
-  } catch (const std::system_error& error) {
-    log_event(Level::warning, "disposal_delayed",
-              {{"reason", std::string_view(error.what())}, {"fix", "raise the limit on threads"}});
+    start_helper_thread("akv-disposal", destroy_pending);
+  } catch (const std::system_error&) {
+    pending().lacks_thread.notify_one();
   }
+}
+
+void reserve_disposal_thread() {
+  [[maybe_unused]] static const bool is_started = [] {
+    start_helper_thread("akv-reserve", [] {
+      while (true) {
+        pending().wait_for_object();
+        destroy_pending();
+      }
+    });
+    return true;
+  }();
 }
 
 }  // namespace akv

@@ -13,4 +13,8 @@ namespace akv {
 // arena::Reservation.
 void destroy_in_background(std::shared_ptr<void> garbage);
 
+// Starts the thread that releases the garbage while the process can start no further threads. Later calls do
+// nothing. Throws std::system_error.
+void reserve_disposal_thread();
+
 }  // namespace akv
