@@ -260,6 +260,13 @@ class Dataplane:
         Call this about once a second, because it also starts a search for reclaimed pages.
         """
 
+    def start_memory_keeper(self) -> None:
+        """Start the process that frees this process's memory after its exit. Call this once, before `start`.
+
+        Raises:
+            RuntimeError: A system call failed.
+        """
+
     def set_dhchap_secret(self, secret: str) -> None:
         """Replace the DH-HMAC-CHAP secret for new connections to cards."""
 

@@ -7,19 +7,26 @@ import os
 import resource
 import socket
 import stat
+import time
 import uuid
 from collections.abc import Iterator
 from pathlib import Path
 
+from controlplane.base.backoff import Deadline
 from controlplane.base.disk_errors import is_disk_error, write_failure
 from controlplane.base.files import write_atomically
 from controlplane.base.logging import get_logger
+from controlplane.base.memory_keeper import PROGRESS_SECONDS, WAIT_EVENT, is_exiting
+from controlplane.base.unix_sockets import peer_process
 from controlplane.gateway.server_paths import link_of_socket
 
 log = get_logger("dataplane")
 
 HOST_UUID_FILE = "host_uuid"
 _CONNECT_SECONDS = 1.0
+# Linux frees about 7 GiB of small pages per second.
+_EXIT_SECONDS = 600.0
+_POLL_SECONDS = 0.1
 
 
 # The descriptors that a fully loaded gateway needs:
@@ -57,7 +64,7 @@ def raise_descriptor_limit() -> int:
 
 
 def claim_socket(key: str, path: Path) -> None:
-    """Prepare a Unix socket path, removing a socket left by a dead process.
+    """Prepare a Unix socket path, removing a socket left by a dead process. Waits for a process that exits.
 
     Args:
         key: Name of the setting, for error messages.
@@ -73,22 +80,36 @@ def claim_socket(key: str, path: Path) -> None:
         return
     if not stat.S_ISSOCK(mode):
         raise HostSetupError(f"{key}: {str(path)!r} exists and is not a socket; remove it")
+    deadline = Deadline(_EXIT_SECONDS)
+    owner = _listener(key, path)
+    while owner is not None and is_exiting(owner) and not deadline.expired:
+        # The owner was killed together with its memory keeper, and closes its sockets after its pages.
+        log.warning(WAIT_EVENT, pid=owner, reason="Linux is freeing its memory tier")
+        next_report = Deadline(PROGRESS_SECONDS)
+        while is_exiting(owner) and not next_report.expired:  # More connections would fill the backlog.
+            time.sleep(_POLL_SECONDS)
+        owner = _listener(key, path)
+    if owner is not None and _listener(key, path) is not None:  # The owner may have been reaped just now.
+        raise HostSetupError(
+            f"{key}: {str(path)!r} is in use by another dataplane; stop that one, or choose another path"
+        )
+    path.unlink(missing_ok=True)
+
+
+def _listener(key: str, path: Path) -> int | None:
+    """Return the PID of the process that listens at `path`, if any."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as client:
         client.settimeout(_CONNECT_SECONDS)
         try:
             client.connect(str(path))
-        except ConnectionRefusedError:
-            path.unlink(missing_ok=True)
-            return
-        except FileNotFoundError:
-            return
+        except (ConnectionRefusedError, FileNotFoundError):
+            return None
         except OSError as error:
             raise HostSetupError(
                 f"{key}: cannot check whether {str(path)!r} is in use: {error.strerror or error}"
             ) from error
-    raise HostSetupError(
-        f"{key}: {str(path)!r} is in use by another dataplane; stop that one, or choose another path"
-    )
+        pid, _ = peer_process(client)
+        return pid
 
 
 @contextlib.contextmanager

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
 from pathlib import Path
 
 import uvloop
 
+from controlplane.base.grpc_loop import run_grpc_loop
+from controlplane.base.logging import get_logger
+from controlplane.base.output import drain_stderr
 from controlplane.base.probes import ProbeAddressError
 from controlplane.gateway.config.checks import DATAPLANE_CHECKS
 from controlplane.gateway.config.program import exit_with, start_program
 from controlplane.gateway.config.reload import ConfigSource
 from controlplane.gateway.config.schema import ConfigError
-from dataplane._native import BACKENDS, ListenError
+from dataplane._native import BACKENDS, Dataplane, ListenError
 from dataplane.host import HostSetupError, linked_socket
 from dataplane.memory_tier import MemoryTierSize
 from dataplane.process import make_dataplane, serve
@@ -53,8 +57,25 @@ def _run(source: ConfigSource) -> None:
         dataplane = make_dataplane(source.config, tier)
     except RuntimeError as error:
         exit_with(f"{PROGRAM}: {error}", 1)
+    has_keeper = tier.off_reason is None and _start_memory_keeper(dataplane)
     try:
         with linked_socket(Path(source.config.client_socket)):
-            uvloop.run(serve(source, dataplane, tier))
+            run_grpc_loop(serve(source, dataplane, tier), uvloop.new_event_loop)
     finally:
         Path(source.config.dataplane_socket).unlink(missing_ok=True)
+    if has_keeper:
+        drain_stderr()
+        os._exit(0)  # The dataplane's destructor would free the tier here, instead of in the keeper.
+
+
+def _start_memory_keeper(dataplane: Dataplane) -> bool:
+    try:
+        dataplane.start_memory_keeper()
+    except RuntimeError as error:
+        get_logger("dataplane").warning(
+            "A large memory tier will delay this process's exit",
+            error=str(error),
+            fix="use Linux 5.3 or later, and allow pidfd_open and clone",
+        )
+        return False
+    return True

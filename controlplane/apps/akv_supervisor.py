@@ -19,8 +19,10 @@ import time
 from collections.abc import Sequence
 from contextlib import closing, suppress
 
+from controlplane.base.memory_keeper import find_keepers, wait_for_keepers
 from controlplane.base.supervision import Supervised
 from controlplane.base.tasks import until_first, wait_for_event
+from controlplane.base.threads import start_process
 from controlplane.base.version import package_commit, package_version, program_version
 
 PROGRAM = "akv-supervisor"
@@ -57,7 +59,15 @@ class Supervisor(Supervised):
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._stop, number)
         self._log("Starting", level="info", release=package_version(), commit=package_commit())
-        await self.keep_running()
+        try:
+            await self.keep_running()
+        finally:
+            self._wait_for_memory()
+
+    def _wait_for_memory(self) -> None:
+        """Show why the container still exists. Linux ends it only when the memory tier has been freed."""
+        adopted = [keeper.pid for keeper in find_keepers() if keeper.parent == os.getpid()]
+        wait_for_keepers(adopted, lambda left: self._log("Freeing the memory tier", level="info", bytes=left))
 
     def _stop(self, number: int) -> None:
         self._stopping.set()
@@ -95,7 +105,7 @@ class Supervisor(Supervised):
         inherited.set_inheritable(True)
         with pipe:
             with inherited:
-                process = await asyncio.create_subprocess_exec(*self._command, close_fds=False)
+                process = await start_process(*self._command, close_fds=False)
             if self._stopping.is_set() and process.returncode is None:  # The signal came during the start.
                 process.terminate()
             # A descendant may keep the pipe open after the command has exited.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import hashlib
 import os
 import re
@@ -12,6 +13,8 @@ from dataclasses import dataclass
 from enum import Enum
 from pathlib import Path
 
+from controlplane.base.memory_keeper import is_exiting
+from controlplane.base.unix_sockets import peer_process
 from controlplane.base.user_namespace import is_mapped, unmapped_uid
 
 # The environment variable that sets `--dir` for the commands of `akv`.
@@ -214,6 +217,9 @@ def connection_error(path: Path) -> OSError | None:
             return None
         except OSError as error:
             return error
+        listener, _ = peer_process(probe)
+    if is_exiting(listener):  # A killed gateway's socket may stay open until its memory has been freed.
+        return ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
     return None
 
 

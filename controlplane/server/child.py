@@ -13,8 +13,10 @@ from dataclasses import dataclass
 from controlplane.base import child_guard
 from controlplane.base.disk_errors import error_text
 from controlplane.base.logging import get_logger
+from controlplane.base.memory_keeper import WAIT_EVENT
 from controlplane.base.reserved_port import ReservedPort
 from controlplane.base.supervision import Supervised
+from controlplane.base.threads import start_process
 from controlplane.server.errors import ServerError
 from controlplane.server.log import LogLine, relay
 
@@ -76,7 +78,7 @@ class Child(Supervised):
     async def _execute(self, command: Sequence[str], descriptors: Sequence[int] = ()) -> Exit:
         """Run `command`, which inherits `descriptors`, until it exits."""
         guard = child_guard.guard_prefix()
-        process = await asyncio.create_subprocess_exec(
+        process = await start_process(
             *guard,
             *command,
             stdin=asyncio.subprocess.DEVNULL,
@@ -98,4 +100,6 @@ class Child(Supervised):
             with suppress(ValueError):  # The stream drops a line that exceeds its limit.
                 if line := (await stream.readline()).decode(errors="replace").rstrip():
                     last_line = relay(self.name, line)
+                    if last_line.event == WAIT_EVENT:
+                        self._record_answer()
         return last_line

@@ -16,6 +16,7 @@ import yaml
 from akv.v1 import cache_pb2, dataplane_pb2
 from controlplane.base.files import write_atomically
 from controlplane.base.logging import get_logger
+from controlplane.base.memory_keeper import reap_keepers
 from controlplane.base.programs import python_module
 from controlplane.base.request_errors import RequestError
 from controlplane.base.reserved_port import ReservedPort
@@ -55,6 +56,7 @@ class DataplaneProcess(Child):
         self.probes: str | None = None
 
     async def is_live(self) -> bool:
+        reap_keepers()
         is_live = self.running and (self.probes is None or await self._passes_probe())
         if is_live:
             self._record_answer()

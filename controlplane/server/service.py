@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
-from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from typing import Any
@@ -14,6 +14,7 @@ from controlplane.base.backoff import Deadline
 from controlplane.base.config.errors import ConfigError
 from controlplane.base.disk_errors import error_text, require_free_space
 from controlplane.base.logging import get_logger
+from controlplane.base.memory_keeper import STALL_SECONDS, wait_for_keepers
 from controlplane.base.tasks import cancel_and_wait, take_event, until_first
 from controlplane.base.units import format_bytes
 from controlplane.gateway.server_paths import Movable
@@ -29,7 +30,7 @@ from controlplane.server.gateway import Gateway
 from controlplane.server.health.monitor import monitor, publish_state
 from controlplane.server.health.snapshot import Snapshot
 from controlplane.server.peers.protocol import PEER_PORT
-from controlplane.server.signals import signal_events
+from controlplane.server.signals import exit_on_stop, signal_events
 from controlplane.server.spare import blocked_parts, move_blocked_parts, remove_moved_parts
 
 log = get_logger("server")
@@ -45,8 +46,15 @@ _START_SECONDS = 600.0
 Announce = Callable[[Server, Snapshot], None]
 
 
-async def serve(cards: Mapping[CardSpec, DriveAccess], options: ServerOptions, announce: Announce) -> None:
+async def serve(
+    cards: Mapping[CardSpec, DriveAccess],
+    options: ServerOptions,
+    announce: Announce,
+    on_stop: Callable[[], None],
+) -> None:
     """Serve until SIGINT or SIGTERM. SIGHUP reloads the gateway's settings, unless stdin is a terminal.
+
+    `on_stop` is called as soon as the stop signal arrives.
 
     Raises:
         ServerError: Startup failed. A single server needs its gateway and at least one card. Any other server
@@ -57,7 +65,7 @@ async def serve(cards: Mapping[CardSpec, DriveAccess], options: ServerOptions, a
     """
     paths = options.paths
     remove_moved_parts(paths)  # A killed server may have left them.
-    with signal_events() as (stop, reload):
+    with signal_events(on_stop) as (stop, reload):
         try:
             while not stop.is_set():
                 # The cluster service expects the cards' records in their usual place.
@@ -93,7 +101,9 @@ async def _serve_once(
         if not options.has_later_files:
             # This may give up clears, so it follows the checks that can refuse the start.
             server.clears.save()
-        tasks = _start(stack, (card.keep_running() for card in server.cards))
+        # The marker stops after the gateway, which may save a clear until then.
+        tasks = _start(stack, [server.clear_marker.run()] if options.mark_unused else [])
+        tasks += _start(stack, (card.keep_running() for card in server.cards))
         tasks += _start(stack, [_run_gateway(server, reload)])
         if server.mode.serves_api and (gateway := server.gateway):
             tasks += _start(stack, [gateway.collect_reports(), server.wear.run(server.usage)])
@@ -161,7 +171,7 @@ async def _announce_and_monitor(server: Server, announce: Announce) -> None:
     awaits_cards = not snapshot.is_serving and not (server.mode.is_self_contained and server.cards)
     server.start_grace = Deadline(HANG_SECONDS if awaits_cards else 0)
     announce(server, snapshot)
-    _notify_systemd()
+    _notify_systemd("READY=1")
     await until_first(monitor(server), _wait_blocked_restart(server))
 
 
@@ -234,10 +244,21 @@ def _problems(server: Server, snapshot: Snapshot, *, has_plan: bool) -> dict[Chi
     return problems
 
 
-def _notify_systemd() -> None:
-    """Report readiness to a unit with Type=notify."""
+def wait_for_memory(keepers: Collection[int]) -> None:
+    """Show the progress of the keepers that free the memory tier, for which systemd and containers wait."""
+
+    def report(remaining_bytes: int) -> None:
+        exit_on_stop(0)  # Everything else has stopped, so Ctrl-C may end the wait.
+        print(f"Freeing the memory tier: {format_bytes(remaining_bytes)} left", flush=True)
+        _notify_systemd(f"EXTEND_TIMEOUT_USEC={STALL_SECONDS * 1e6:.0f}")
+
+    wait_for_keepers(keepers, report)
+
+
+def _notify_systemd(state: str) -> None:
+    """Report a state to a unit with Type=notify."""
     if address := os.environ.get("NOTIFY_SOCKET"):
         if address.startswith("@"):
             address = "\0" + address[1:]
         with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notifier:
-            notifier.sendto(b"READY=1", socket.MSG_DONTWAIT, address)
+            notifier.sendto(state.encode(), socket.MSG_DONTWAIT, address)

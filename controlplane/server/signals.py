@@ -11,7 +11,7 @@ import errno
 import os
 import signal
 import termios
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 
 import psutil
@@ -39,19 +39,24 @@ def exit_on_stop(code: int) -> None:
 
 
 @contextmanager
-def signal_events() -> Iterator[tuple[asyncio.Event, asyncio.Event]]:
+def signal_events(on_stop: Callable[[], None]) -> Iterator[tuple[asyncio.Event, asyncio.Event]]:
     """Yield the events that request a stop and a reload. Afterwards, the process ignores the signals."""
     loop = asyncio.get_running_loop()
     stop = asyncio.Event()
     reload = asyncio.Event()
-    events = {signal.SIGHUP: reload} | dict.fromkeys(_stop_signals(), stop)
-    for number, event in events.items():
-        loop.add_signal_handler(number, event.set)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, events)
+
+    def request_stop() -> None:
+        stop.set()
+        on_stop()
+
+    handlers = {signal.SIGHUP: reload.set} | dict.fromkeys(_stop_signals(), request_stop)
+    for number, handler in handlers.items():
+        loop.add_signal_handler(number, handler)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, handlers)
     try:
         yield stop, reload
     finally:
-        for number in events:
+        for number in handlers:
             loop.remove_signal_handler(number)
             signal.signal(number, signal.SIG_IGN)
 

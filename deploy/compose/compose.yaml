@@ -21,7 +21,7 @@ services:
       - no-new-privileges
     read_only: true
     restart: unless-stopped
-    stop_grace_period: 60s
+    stop_grace_period: 10m  # Freeing a memory tier of terabytes takes minutes.
 
   # The engine has no depends_on, because it serves without akv and connects once akv runs.
   vllm:

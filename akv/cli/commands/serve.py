@@ -10,6 +10,7 @@ import pwd
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
@@ -29,7 +30,9 @@ from akv.cli.commands.serve_output import announce, print_cards, print_unused_fi
 from controlplane.base.addresses import AddressError, canonical_address, canonical_host
 from controlplane.base.config.errors import ConfigError
 from controlplane.base.files import try_lock
+from controlplane.base.grpc_loop import run_grpc_loop
 from controlplane.base.logging import get_logger, log_start
+from controlplane.base.memory_keeper import keepers_of
 from controlplane.base.programs import ProgramNotFoundError
 from controlplane.base.trusted_paths import require_trusted
 from controlplane.base.user_namespace import is_mapped
@@ -56,7 +59,7 @@ from controlplane.server.account import (
     prepare_state,
     state_errors,
 )
-from controlplane.server.automatic.client import is_automatic, lock_directory
+from controlplane.server.automatic.client import is_automatic, lock_directory, mark_stopping
 from controlplane.server.card import DEFAULT_DRIVE_WAIT
 from controlplane.server.components import CardAddress, ServerOptions
 from controlplane.server.confirmation import UnconfirmedChangeError
@@ -71,6 +74,7 @@ from controlplane.server.drives.listing import (
 from controlplane.server.drives.opener import start_opener
 from controlplane.server.drives.plan import CardSpec
 from controlplane.server.drives.saved import DRIVES_FILE
+from controlplane.server.drives.unused import MarkDrives, UnusedDrives
 from controlplane.server.errors import OpenerLostError, ServerError
 from controlplane.server.host_directory import adopt_idle_directory, heartbeat, refuse_other_host
 from controlplane.server.log import capture_output, configure_log
@@ -126,7 +130,7 @@ def serve(  # noqa: PLR0913
             MAX_SIZE,
             "Space to use of each drive, such as 500G or 1.5T. "
             "Default: all of a device, half of a directory's free space (up to 64G without fallocate), or a "
-            "quarter of the free space in DIR, up to 64G.",
+            "quarter of the free space in DIR, up to 64G. A default leaves 20 % of a file system free.",
         ),
     ] = None,
     discard_blocks: Annotated[str | None, discard_blocks_option()] = None,
@@ -368,9 +372,11 @@ def serve(  # noqa: PLR0913
     if prepare:
         print_cards(choose().cards)
         return
-    with nullcontext() if automatic else _lock(paths, before_takeover=lambda: planner().check()):
-        cards_are_optional = names_cards(chosen) and not named_drives
-        _run_server(options, user, choose, automatic=automatic, cards_are_optional=cards_are_optional)
+    cards_are_optional = names_cards(chosen) and not named_drives
+    with nullcontext(lambda: None) if automatic else _lock(paths, lambda: planner().check()) as on_stop:
+        _run_server(
+            options, user, choose, automatic=automatic, cards_are_optional=cards_are_optional, on_stop=on_stop
+        )
 
 
 def _validate(
@@ -447,6 +453,7 @@ def _run_server(
     *,
     automatic: bool,
     cards_are_optional: bool,
+    on_stop: Callable[[], None],
 ) -> None:
     """Prepare the locked directories, plan the cards with `choose`, and serve until a stop signal."""
     paths = options.paths
@@ -465,7 +472,10 @@ def _run_server(
         with _tolerate_failure("Starting without cards", when=cards_are_optional):
             plan = choose()
         on_start = require_a_card if automatic else announce
-        asyncio.run(service.serve(_access_drives(plan.cards, user, options), plan.options, on_start))
+        drives, mark_unused = _access_drives(plan.cards, user, plan.options)
+        run_grpc_loop(
+            service.serve(drives, replace(plan.options, mark_unused=mark_unused), on_start, on_stop)
+        )
     if not automatic:
         print("Stopped. The drives keep their blocks.")
 
@@ -531,15 +541,18 @@ def _require_hidden_from_engines(drives: Sequence[Path], paths: ServerPaths) -> 
 
 def _access_drives(
     cards: Sequence[CardSpec], user: pwd.struct_passwd | None, options: ServerOptions
-) -> dict[CardSpec, DriveAccess]:
-    """Return each card's `DriveAccess`.
+) -> tuple[dict[CardSpec, DriveAccess], MarkDrives | None]:
+    """Return each card's `DriveAccess`, and the value of `ServerOptions.mark_unused`.
 
     With `user`, start the root process that opens the drives (`drives/opener.py`), and then drop
     root privileges.
     """
+    # A cluster keeps its clears in etcd, and a later release's drives must stay unchanged.
+    keeps_clears = options.mode.is_self_contained and not options.has_later_files
+    unused = UnusedDrives.find(options.paths.state, cards, user) if keeps_clears else UnusedDrives()
     if user is None:
-        return {card: LocalDrives(card, cards) for card in cards}
-    drives = start_opener(cards, user) if cards else []
+        return {card: LocalDrives(card, cards) for card in cards}, unused if unused.ids else None
+    drives, mark_unused = start_opener(cards, unused, user) if cards or unused.ids else ([], None)
     become(user, [options.group])  # The server must be in the group to assign its sockets to the group.
     needed: dict[str, object] = {"--dir": options.paths.work}
     if options.mode.is_self_contained:  # In a cluster, a gateway's problem must not stop the cards.
@@ -547,20 +560,24 @@ def _access_drives(
     for option, path in needed.items():
         if path and not os.access(str(path), os.R_OK):
             raise ServerError(f"--user {user.pw_name} cannot read {path}; grant access, or change {option}")
-    return dict(zip(cards, drives, strict=True))
+    return dict(zip(cards, drives, strict=True)), mark_unused if unused.ids else None
 
 
 @contextmanager
-def _lock(paths: ServerPaths, *, before_takeover: Callable[[], None]) -> Iterator[None]:
+def _lock(paths: ServerPaths, before_takeover: Callable[[], None]) -> Iterator[Callable[[], None]]:
+    """Hold the server's lock, and yield a function that announces the stop. Then wait for the memory tier."""
     if is_automatic(paths):
         before_takeover()  # A refusal must come before the engines' server is stopped.
     lock = lock_directory(paths)
     if lock is None:
         raise ServerError(f"`akv serve` is already running in {paths.state}; stop it or pass another --dir")
     try:
-        yield
+        yield partial(mark_stopping, lock)
+        keepers = keepers_of(paths.gateway_config)
     finally:
         os.close(lock)
+    # The next server may start meanwhile, because the kernel can reclaim the tier's pages at any time.
+    service.wait_for_memory(keepers)
 
 
 def _group(name: str | None, user: pwd.struct_passwd | None) -> int:

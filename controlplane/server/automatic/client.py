@@ -96,11 +96,18 @@ def is_automatic(paths: ServerPaths) -> bool:
 def lock_directory(paths: ServerPaths) -> int | None:
     """Take the server's lock for an explicit server. An automatic server stops and passes on its lock.
 
+    If the lock's holder has called `mark_stopping`, wait for it.
+
     Returns:
         The descriptor that holds the lock, or None if another explicit server has the lock.
     """
     deadline = Deadline(_TRANSIENT_LOCK_SECONDS)
+    is_waiting = False
     while (lock := _try_lock(paths)) is None:
+        if not is_waiting and _is_marked_stopping(paths):
+            print("akv: waiting for the previous server to stop", file=sys.stderr, flush=True)
+            is_waiting = True
+            deadline = Deadline(STOP_SECONDS)
         if connection := _connect(paths):
             with connection, suppress(OSError):
                 connection.settimeout(2 * STOP_SECONDS)
@@ -115,9 +122,25 @@ def lock_directory(paths: ServerPaths) -> int | None:
     return lock
 
 
+def mark_stopping(lock: int) -> None:
+    """Show that the holder of the server's lock is stopping. The mark is a hole, so a full disk has room."""
+    with suppress(OSError):
+        os.ftruncate(lock, 1)
+
+
+def _is_marked_stopping(paths: ServerPaths) -> bool:
+    with suppress(OSError):
+        return paths.server_lock.stat().st_size > 0
+    return False
+
+
 @state_errors()
 def _try_lock(paths: ServerPaths) -> int | None:
-    return try_lock(require_trusted(paths.server_lock))
+    lock = try_lock(require_trusted(paths.server_lock))
+    if lock is not None and _is_marked_stopping(paths):
+        with suppress(OSError):
+            os.ftruncate(lock, 0)
+    return lock
 
 
 @contextmanager

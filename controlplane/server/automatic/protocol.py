@@ -6,19 +6,18 @@ import errno
 import fcntl
 import os
 import socket
-import struct
 import subprocess
 import sys
 from enum import Enum
 from functools import cache
 from pathlib import Path
 
+from controlplane.base.unix_sockets import peer_process
 from controlplane.server.automatic import watcher
 
 # The supervisor kills a server that has not stopped within this time.
 STOP_SECONDS = 60.0
 _LOCK_SECONDS = 60.0
-_CREDENTIALS = struct.Struct("iII")  # struct ucred: pid, uid, gid
 
 
 class Message(Enum):
@@ -55,9 +54,8 @@ def receive(connection: socket.socket) -> tuple[Message | None, int | None]:
 
 def is_same_user(connection: socket.socket) -> bool:
     """Return True if this process's user is at the other end. Nobody else may get a terminal or the lock."""
-    credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-    _, uid, _ = _CREDENTIALS.unpack(credentials)
-    return bool(uid == os.geteuid())
+    _, uid = peer_process(connection)
+    return uid == os.geteuid()
 
 
 @cache

@@ -8,7 +8,7 @@ namespace akv::arena {
 // A drive may complete a direct read long after the reading process has exited. The fence is a pipe
 // whose write end every DriveReader keeps open until its last read has completed, and which a card holds
 // during each local write. The pipe therefore hangs up only after all of these accesses have completed.
-// Nothing is ever written to the pipe. Thread-safe.
+// The gateway's memory keeper holds it too. Nothing is ever written to the pipe. Thread-safe.
 class Fence {
  public:
   // Throws std::system_error if no pipe can be opened.

@@ -11,7 +11,7 @@ add_library(akv_gateway STATIC
             session/client_socket.cpp session/listener.cpp session/region_table.cpp session/replies.cpp
             session/session.cpp
             session/handlers.cpp session/namespaces.cpp session/request_metrics.cpp session/shared_state.cpp
-            card_eraser.cpp dataplane.cpp plan.cpp worker.cpp)
+            card_eraser.cpp dataplane.cpp memory_keeper.cpp plan.cpp worker.cpp)
 target_link_libraries(akv_gateway PUBLIC akv_options akv_base akv_card akv_kv akv_arena akv_memory
                       PRIVATE PkgConfig::SODIUM)
 # For integration/core/wire_format.hpp.

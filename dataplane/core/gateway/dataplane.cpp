@@ -10,10 +10,12 @@
 #include <stdexcept>
 #include <system_error>
 
+#include "base/disposal.hpp"
 #include "base/events.hpp"
 #include "base/wait_group.hpp"
 #include "card/spdk/driver.hpp"
 #include "gateway/card_eraser.hpp"
+#include "gateway/memory_keeper.hpp"
 #include "kv/keys.hpp"
 
 namespace akv::gateway {
@@ -134,7 +136,12 @@ std::unique_ptr<card::CardSet> Dataplane::make_cards() {
   return card::make_nvme_card_set(reactors(), std::move(cards));
 }
 
+void Dataplane::start_memory_keeper() const {
+  gateway::start_memory_keeper(shared_.fence.write_end());
+}
+
 void Dataplane::start() {
+  reserve_disposal_thread();
   tune_malloc(config_);
   set_process_memory_limits(config_.process_memory);
   const auto listen = [this](UniqueFd socket, bool local) {

@@ -109,6 +109,8 @@ class Dataplane {
   void set_memory_tier_size(std::uint64_t bytes, std::uint64_t max_reserve) const {
     if (shared_.memory_tier != nullptr) shared_.memory_tier->set_capacity(bytes, max_reserve);
   }
+  // See gateway::start_memory_keeper().
+  void start_memory_keeper() const;
   // Sets the secret for new connections to cards. Existing connections stay open.
   void set_dhchap_secret(std::string secret) { config_.dhchap_secret.set(std::move(secret)); }
   // Returns how long a worker has left the previous heartbeat unanswered. If all workers have answered, sends

@@ -34,7 +34,8 @@ server:
   # Existing directories, such as /mnt/nvme, or blank devices, such as /dev/disk/by-path/pci-0000:5e:00.0-nvme-1.
   # An init container mounts their common directory as root, so keep them below one directory such as /mnt/disks.
   drives: []
-  # Space to use on each drive. 0 uses a whole device or half of a directory's free space, and never the system disk.
+  # Space to use on each drive. 0 uses a whole device or up to half of a directory's free space, and never the
+  # system disk.
   capacityGiB: 0
   # Lets every node restore the blocks on the other nodes' drives. Also see gateway.config.placement.
   share: false
@@ -257,7 +258,9 @@ podSecurityContext:
   fsGroupChangePolicy: OnRootMismatch
 # Further fields of the pod, such as runtimeClassName or hostAliases.
 podSpec:
-  terminationGracePeriodSeconds: 60  # the engine stops first; then the dataplane needs up to 10 s
+  # The engine stops first, and the dataplane then needs up to 10 s. Linux may need minutes more to free a
+  # memory tier of terabytes, but a kill during that time loses nothing.
+  terminationGracePeriodSeconds: 60
 initContainers: []
 extraContainers: []
 volumes: []

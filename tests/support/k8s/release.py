@@ -16,6 +16,7 @@ import psutil
 import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
+from controlplane.base.memory_keeper import KEEPER_NAME
 from tests.support.k8s import engine
 from tests.support.k8s.capture import capture
 from tests.support.k8s.commands import TIMEOUT, CommandError, Namespace, image, run, wait_for
@@ -82,7 +83,14 @@ class Pod:
         gateway = self.gateway
         if container not in gateway.containers():
             return gateway.child("akv", _GATEWAY_MODULES[container])
-        return wait_until(gateway.first_process(container).children, f"{container} runs", TIMEOUT)[0]
+        supervisor = gateway.first_process(container)
+
+        def find() -> psutil.Process | None:
+            with suppress(psutil.NoSuchProcess):  # The supervisor inherits the keeper of a dead dataplane.
+                return next((child for child in supervisor.children() if child.name() != KEEPER_NAME), None)
+            return None
+
+        return wait_until(find, f"{container} runs", TIMEOUT)
 
     def child(self, container: str, argument: str) -> psutil.Process:
         """Wait until a container's `akv serve` has a child with this argument, and return the child."""

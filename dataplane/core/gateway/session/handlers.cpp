@@ -203,7 +203,9 @@ void Session::grant_features(const wire::Hello& hello, wire::Welcome& welcome) {
   const auto files = std::make_shared<WelcomeFiles>();
   if (requested(wire::kFeatureArena)) files->arena = grant_arena(hello.arena_bytes, welcome);
   if (files->arena) descriptors.push_back(files->arena.get());
-  if (requested(wire::kFeaturePidfd) && context_.shared.pidfd) {
+  // With a memory tier, only the fence shows the end of the RDMA queues (gateway/memory_keeper.hpp).
+  const bool can_see_release = fenced || !context_.shared.limits.has_memory_tier;
+  if (requested(wire::kFeaturePidfd) && context_.shared.pidfd && can_see_release) {
     welcome.features |= wire::kFeaturePidfd;
     descriptors.push_back(context_.shared.pidfd.get());
   }
@@ -286,13 +288,21 @@ void Session::handle_transfer(const Frame& frame, Op op) {
     } else {
       regions_.bind(*request, entry, location);
     }
-    if (op == Op::put && entry.buffer.size() > limits().max_value) entry.outcome = Outcome::too_large;
   }
+  if (op == Op::put) refuse_large_values(*request);
   const bool is_refill = request->is_memory_only() && (frame.header.status & wire::kAnchored) == 0;
   if (op == Op::put && !is_refill) limit_write_rate(*request);
   // A GET buffer can be far larger than any value, so the deadline assumes at most max_value bytes per entry.
   start(std::move(request),
         std::min(body.total_bytes, body.entries.size() * std::uint64_t{limits().max_value}));
+}
+
+// A software card refuses such a value too, but only after it has cost write budget and room in the tier.
+void Session::refuse_large_values(Request& request) const {
+  const auto limit = std::min<std::uint64_t>(limits().max_value, context_.router.max_value_bytes());
+  for (Entry& entry : request.entries) {
+    if (entry.buffer.size() > limit) entry.outcome = Outcome::too_large;
+  }
 }
 
 // Drops the blocks that exceed the namespace's write rate. Delaying them would keep the engine's memory in

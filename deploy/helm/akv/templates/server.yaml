@@ -54,7 +54,8 @@ spec:
   {{- end }}
   # The group lets the server read its Secrets. Kubernetes applies no fsGroup to host paths.
   securityContext: {fsGroup: 10001, fsGroupChangePolicy: OnRootMismatch}
-  terminationGracePeriodSeconds: 60
+  # Freeing a memory tier of terabytes takes minutes.
+  terminationGracePeriodSeconds: 600
   tolerations: [{operator: Exists}]
   initContainers:
     - name: wait-for-drives
@@ -129,6 +130,7 @@ spec:
         periodSeconds: 10
         timeoutSeconds: 5
         failureThreshold: 18
+        terminationGracePeriodSeconds: 60
       # A rollout must stop if the new servers cannot use any card.
       readinessProbe:
         httpGet: {path: /readyz, port: akv-metrics}

@@ -144,8 +144,10 @@ def test_it_imports_little_of_akv_and_no_library() -> None:
         "controlplane.apps.akv_supervisor",
         "controlplane.base",
         "controlplane.base.backoff",
+        "controlplane.base.memory_keeper",
         "controlplane.base.supervision",
         "controlplane.base.tasks",
+        "controlplane.base.threads",
         "controlplane.base.version",
     }
 
