@@ -292,6 +292,7 @@ class FullStore : public testing::TestWithParam<std::tuple<Backing, std::uint32_
     std::memset(bytes.get(), static_cast<int>(block % 251), size);
     std::ranges::copy(as_byte_span("AKVE\x02"), bytes.get());
     store_le(bytes.get() + 6, std::uint16_t{0});
+    store_le(bytes.get() + 8, std::uint16_t{1});
     std::copy_n(block_key(parent).bytes.begin(), sizeof(ShortKey), bytes.get() + 10);
     store_le(bytes.get() + 48, space);
     return {.bytes = std::move(bytes), .size = size};
