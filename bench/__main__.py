@@ -22,6 +22,7 @@ from bench.suites import (
     failures,
     gpu,
     lookup,
+    memory_tier,
     peers_disk,
     peers_memory,
     restore,
@@ -45,6 +46,7 @@ SUITES: dict[str, Callable[[Options, Result], None]] = {
     "peers-memory": peers_memory.run,
     "restore": restore.run,
     "lookup": lookup.run,
+    "memory-tier": memory_tier.run,
     "eviction": eviction.run,
     "sharing": sharing.run,
     "tls": tls.run,
@@ -61,7 +63,7 @@ _GROUPS = {"peers": ["peers-disk", "peers-memory"]}
 # The simulations and predictions, with the functions that render their tables. A repeat uses another seed.
 _SIMULATIONS = {"agents": agents_report.tables, "size": size.table}
 # These have fewer repeats by default.
-_SLOW = {*_SIMULATIONS, "gpu", "serving", "vllm-ttft", "sglang-ttft", "saved-prefill"}
+_SLOW = {*_SIMULATIONS, "gpu", "memory-tier", "serving", "vllm-ttft", "sglang-ttft", "saved-prefill"}
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -102,7 +104,7 @@ def _parser() -> argparse.ArgumentParser:
     )
     add = parser.add_argument
     add("suites", nargs="+", choices=[*SUITES, *_GROUPS], metavar="NAME")
-    add("--repeats", type=_positive, help="samples per case (default: 5; simulations and real engines: 3)")
+    add("--repeats", type=_positive, help="samples per case (default: 5; slow benchmarks: 3)")
     add("--quick", action="store_true", help="a short smoke test, whose results are never published")
     add("--output", type=Path, default="build/bench", help="directory for results (default: %(default)s)")
     add("--sizes", type=_sizes, help="block sizes, such as 256K,2M (peers)")
