@@ -42,7 +42,7 @@ def saved_clears(server: PeerServer) -> Path:
 
 
 def kill_dataplane(server: PeerServer) -> None:
-    children = psutil.Process(server.program.pid).children(recursive=True)
+    children = psutil.Process(server.program.pid).children()
     [dataplane] = (child for child in children if "dataplane" in child.cmdline())
     dataplane.send_signal(signal.SIGKILL)
 
