@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from controlplane.base.cgroups import IdleMemory, idle_memory_of_cgroups
+from controlplane.base.cgroups import IdleMemory, idle_memory_of_cgroups, sees_all_memory_limits
 from controlplane.base.logging import get_logger
 from controlplane.gateway.config.schema import MAX_MEMORY_TIER_SIZE
 from controlplane.gateway.throughput import MEMORY_TIER_SHARE
@@ -53,8 +53,9 @@ class TierUse:
 class ReclaimLimit:
     """Stops a tier's growth while its new pages only make the kernel take its old ones.
 
-    That happens at a limit that this process cannot see, such as that of a parent cgroup in version 2. The
-    limit may rise, so the tier tries again, with a small step that doubles for as long as it loses nothing.
+    That happens at a limit that this process cannot see, such as that of a parent cgroup in version 2, and
+    when the kernel prefers the page cache. The room may grow, so the tier tries again, with a small step that
+    doubles for as long as it loses nothing.
 
     Attributes:
         level: The bytes that the tier could keep when it last lost pages in this way, or None.
@@ -65,14 +66,17 @@ class ReclaimLimit:
         self._step = 0
         self._last = TierUse()
 
-    def apply(self, size: int, use: TierUse) -> int:
-        """Return the size until the next poll, given the `size` that the visible limits allow."""
+    def apply(self, size: int, use: TierUse, *, has_free_memory: bool) -> int:
+        """Return the size until the next poll, given the `size` that the visible limits allow.
+
+        With `has_free_memory`, no loss counts, because some hosts take idle pages at any time.
+        """
         lost = use.reclaimed - self._last.reclaimed
         faulted = use.held - self._last.held + lost
         self._last = use
-        is_unexplained = use.held + lost < size
-        # Some hosts take idle pages at any time, so a loss counts only if it undoes much of the growth.
-        if is_unexplained and 0 < faulted < 4 * lost:
+        size_seems_to_fit = use.held + lost < size
+        undoes_growth = 0 < faulted < 4 * lost
+        if size_seems_to_fit and undoes_growth and not has_free_memory:
             # The tier has not yet found the pages that its latest faults displaced, and still counts them.
             self.level = max(use.held - faulted, use.held // 2)
             self._step = 0
@@ -99,6 +103,7 @@ class MemoryTierSize:
         self._setting = setting
         self._root = root
         self._is_reclaimable = lazy_free_works(root)
+        self._sees_all_limits = sees_all_memory_limits(root)
         self._reclaim_limit = ReclaimLimit()
         self._is_failing = False
         self.off_reason: str | None = None
@@ -132,7 +137,8 @@ class MemoryTierSize:
         size = int(min(each.outside_working_set + use.held for each in idle) * MEMORY_TIER_SHARE)
         if self._setting == "auto":
             size = min(size, *(_share_of(each, use) for each in idle))
-            self.bytes = self._reclaim_limit.apply(size, use)
+            has_free_memory = self._sees_all_limits and all(each.free > each.available // 8 for each in idle)
+            self.bytes = self._reclaim_limit.apply(size, use, has_free_memory=has_free_memory)
             self.max_reserve = self._automatic_reserve(use)
         else:
             self.bytes = min(size, self._setting, *(each.available for each in idle))
@@ -198,7 +204,7 @@ def idle_memory(root: Path = _ROOT) -> list[IdleMemory]:
     names = "MemAvailable", "MemFree", "Active(file)", "Inactive(file)", "Cached", "Buffers", "Shmem"
     available, free, active, inactive, cached, buffers, shared = _read_sizes(root / "proc/meminfo", *names)
     page_cache = cached + buffers - shared
-    of_host = IdleMemory(available, free + inactive, max(active + inactive - page_cache, 0))
+    of_host = IdleMemory(free, available, free + inactive, max(active + inactive - page_cache, 0))
     return [of_host, *idle_memory_of_cgroups(root)]
 
 

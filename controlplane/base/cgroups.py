@@ -37,12 +37,14 @@ class IdleMemory:
     """The bytes that a host or a cgroup could give to a program.
 
     Attributes:
+        free: The memory that nothing uses.
         available: The free memory and the pages on the file LRU lists, which the kernel reclaims at the
             limit. Those lists hold the page cache and pages marked with MADV_FREE, but no shared memory.
         outside_working_set: The free memory and the inactive list. A kubelet evicts pods if this runs out.
         lazily_freed: The pages that are marked with MADV_FREE.
     """
 
+    free: int
     available: int
     outside_working_set: int
     lazily_freed: int
@@ -55,6 +57,15 @@ def idle_memory_of_cgroups(root: Path = _ROOT) -> list[IdleMemory]:
         OSError, ValueError: A cgroup has a limit, but its usage is unreadable.
     """
     return [group.idle_memory() for group in _limited_groups(root)]
+
+
+def sees_all_memory_limits(root: Path = _ROOT) -> bool:
+    """Return False if a cgroup that this process cannot see may limit its memory, as in most containers."""
+    mount = root / "sys/fs/cgroup"
+    if limit := _read_statistics(mount / "memory").get("hierarchical_memory_limit"):
+        return str(limit) == read_or_empty(mount / "memory/memory.limit_in_bytes")
+    # In version 2, only the root of the whole hierarchy lacks cgroup.type.
+    return (mount / "cgroup.controllers").exists() and not (mount / "cgroup.type").exists()
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,6 +81,7 @@ class _LimitedGroup:
         page_cache = self._statistic("file", "total_cache") - self._statistic("shmem", "total_shmem")
         # The kernel updates memory.stat later than the usage, so `reclaimable` may exceed `usage`.
         return IdleMemory(
+            free=max(self.limit - usage, 0),
             available=max(self.limit - max(usage - reclaimable, 0), 0),
             outside_working_set=max(self.limit - max(usage - inactive, 0), 0),
             lazily_freed=max(reclaimable - page_cache, 0),
@@ -87,14 +99,18 @@ def _limited_groups(root: Path) -> Iterator[_LimitedGroup]:
     )
     for controller, limit_files, usage_file in hierarchies:
         for directory in _directories(root, controller):
-            lines = read_or_empty(directory / "memory.stat").splitlines()
-            statistics = {name: int(value) for name, value in map(str.split, lines)}
+            statistics = _read_statistics(directory)
             texts = [read_or_empty(directory / name) for name in limit_files]
             limits = [int(text) for text in texts if text.isdecimal()]
             # Only version 1 tells a container the limits of the ancestors that the container cannot see.
             limits.append(statistics.get("hierarchical_memory_limit", _NO_MEMORY_LIMIT))
             if min(limits) < _NO_MEMORY_LIMIT:
                 yield _LimitedGroup(min(limits), directory / usage_file, statistics)
+
+
+def _read_statistics(directory: Path) -> dict[str, int]:
+    lines = read_or_empty(directory / "memory.stat").splitlines()
+    return {name: int(value) for name, value in map(str.split, lines)}
 
 
 def cpu_limit(root: Path = _ROOT) -> float | None:

@@ -15,8 +15,8 @@ class ServerAlarm(StrEnum):
     SOCKET_MISSING = "socket-missing"
     """The gateway's socket was moved or deleted, so no new engine can connect."""
     THREAD_LIMIT = "thread-limit"
-    """The server can start no thread or process. It keeps serving, but could not restart a card or the
-    gateway."""
+    """The server can start no thread or process. It keeps serving, but cannot restart a card or the
+    gateway, clear a namespace or report the cards' sizes. Reads may fall back to TCP."""
     RELOAD_FAILED = "reload-failed"
     """The server has refused its new settings, and its next start would fail."""
     CHANGE_UNCONFIRMED = "change-unconfirmed"

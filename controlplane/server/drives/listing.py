@@ -62,8 +62,8 @@ _UNKNOWN_SPACE = 1 << 62
 _FREE_PERCENT = 20
 # Room for a new file's metadata and for the server's own files, which may be on the same file system.
 _OVERHEAD_BYTES = 4 << 20
-# Size limit of a default file on a file system that is too full for `_FREE_PERCENT`.
-_MAX_LAST_RESORT_CAPACITY = 1 << 30
+# A default that `_FREE_PERCENT` reduces below this size causes a warning.
+_SMALL_CAPACITY = 1 << 30
 
 
 def choose_cards(  # noqa: PLR0913
@@ -365,13 +365,15 @@ class _NamedDrives:
     def _default_capacity(self, path: Path, space: int, spare: int) -> int:
         """Return a new file's size, given its part of the free `space` and of the `_spare_space`."""
         preferred = self._preferred_capacity(path, space)
-        if spare >= MIN_CAPACITY:
+        if spare >= min(preferred, _SMALL_CAPACITY):
             return min(preferred, spare)
-        # `MIN_CAPACITY` is too small for the blocks of most models, so a large file system gives up 1 %.
-        total = shutil.disk_usage(nearest_existing(path)).total
-        capacity = max(min(preferred, total // 100, _MAX_LAST_RESORT_CAPACITY), MIN_CAPACITY)
+        capacity = spare
+        if spare < MIN_CAPACITY:
+            # `MIN_CAPACITY` is too small for the blocks of most models, so a large file system gives up 1 %.
+            total = shutil.disk_usage(nearest_existing(path)).total
+            capacity = max(min(preferred, total // 100, _SMALL_CAPACITY), MIN_CAPACITY)
         log.warning(
-            f"A new cache file is small, because its file system has less than {_FREE_PERCENT} % to spare",
+            f"A new cache file is small, because {_FREE_PERCENT} % of its file system should stay free",
             file=str(path),
             size=format_bytes(capacity),
             fix="set --capacity, or name another drive",

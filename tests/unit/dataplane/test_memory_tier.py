@@ -60,6 +60,16 @@ def meminfo(available: int, *, tiers: int = 0, active: int = 0) -> str:
     return "\n".join(f"{name}:   {size >> 10} kB" for name, size in sizes.items())
 
 
+def v1_cgroup(own: int, of_ancestors: int, page_cache: int = 0) -> dict[str, object]:
+    """Return the files of a container's cgroup in version 1, with these limits."""
+    statistics = f"total_cache {page_cache}\ntotal_inactive_file {page_cache}"
+    return {
+        "memory/memory.limit_in_bytes": own,
+        "memory/memory.usage_in_bytes": page_cache,
+        "memory/memory.stat": f"{statistics}\nhierarchical_memory_limit {of_ancestors}",
+    }
+
+
 @pytest.fixture
 def root(tmp_path: Path) -> Path:
     """Return the files of a host with 100 GiB available, on which MADV_FREE works."""
@@ -142,6 +152,28 @@ def test_tier_stops_growing_at_a_limit_that_it_cannot_see_and_follows_when_it_ri
     assert tier.max_reserve < 2 * GIB
 
 
+@pytest.mark.parametrize(
+    ("files", "is_limited"),
+    [
+        ({}, True),
+        ({"cgroup.controllers": "memory"}, False),
+        ({"cgroup.controllers": "memory", "cgroup.type": "domain"}, True),
+        (v1_cgroup(own=V1_UNLIMITED, of_ancestors=V1_UNLIMITED), False),
+        (v1_cgroup(own=90 * GIB, of_ancestors=90 * GIB), False),
+        (v1_cgroup(own=V1_UNLIMITED, of_ancestors=90 * GIB), True),
+        (v1_cgroup(own=90 * GIB, of_ancestors=90 * GIB, page_cache=89 * GIB), True),
+    ],
+)
+def test_loss_limits_the_tier_unless_memory_is_known_to_be_free(
+    root: Path, files: dict[str, object], is_limited: bool
+) -> None:
+    write(root / "sys/fs/cgroup", files)
+    tier = MemoryTierSize("auto", root, {})
+    tier.measure(TierUse(8 * GIB, 8 * GIB))
+    tier.measure(TierUse(8 * GIB, 8 * GIB, reclaimed=GIB))
+    assert (tier.bytes <= 8 * GIB) == is_limited
+
+
 def test_loss_of_idle_pages_does_not_limit_the_tier(root: Path) -> None:
     tier = MemoryTierSize("auto", root, {})
     tier.measure(TierUse(8 * GIB, 8 * GIB))
@@ -211,17 +243,12 @@ def test_cgroup_of_version_1_counts_the_pages_of_its_descendants(root: Path) -> 
         f"total_cache {5 * GIB}\ntotal_shmem {4 * GIB}",
     }
     write(root / "sys/fs/cgroup/memory/pod", files)
-    assert idle_memory(root)[1:] == [IdleMemory(15 * GIB, 14 * GIB, 2 * GIB)]
+    assert idle_memory(root)[1:] == [IdleMemory(12 * GIB, 15 * GIB, 14 * GIB, 2 * GIB)]
 
 
 def test_cgroup_of_version_1_knows_the_limit_of_a_hidden_ancestor(root: Path) -> None:
-    files: dict[str, object] = {
-        "memory.limit_in_bytes": V1_UNLIMITED,
-        "memory.usage_in_bytes": 4 * GIB,
-        "memory.stat": f"hierarchical_memory_limit {20 * GIB}",
-    }
-    write(root / "sys/fs/cgroup/memory", files)
-    assert MemoryTierSize("auto", root, {}).bytes == 12 * GIB
+    write(root / "sys/fs/cgroup", v1_cgroup(own=V1_UNLIMITED, of_ancestors=20 * GIB))
+    assert MemoryTierSize("auto", root, {}).bytes == 15 * GIB
     assert memory_limit(root) == 20 * GIB
 
 
