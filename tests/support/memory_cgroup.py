@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import uuid
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
@@ -34,7 +34,7 @@ def memory_cgroup(limit: int, parent: list[str] | None = None) -> Iterator[list[
         yield ["sh", "-c", 'echo $$ > "$0" && exec "$@"', str(directory / "cgroup.procs")]
 
 
-def memory_statistics(prefix: list[str]) -> dict[str, int]:
+def memory_statistics(prefix: Sequence[str]) -> dict[str, int]:
     """Return memory.stat of the cgroup of a `prefix` from `memory_cgroup`."""
     lines = Path(prefix[-1]).with_name("memory.stat").read_text().splitlines()
     return {name: int(value) for name, value in map(str.split, lines)}

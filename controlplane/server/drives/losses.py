@@ -144,8 +144,8 @@ def _loss_of(stored: StoredCard, saved: DriveList, planned: DriveList, condition
     is_unreachable = stored.listed and conditions.has_damaged_clears and conditions.watermark is not None
     if stored.found and (is_unreachable or _lacks_clears(stored.label, saved, conditions)):
         cause = Cause.REPAIR if stored.listed and conditions.has_damaged_clears else Cause.LOST_CLEARS
-        reason = "the server has lost or given up a clear that may apply to them, as with a new --dir"
-        return Loss(stored, cause, reason)
+        text = "the server has lost or given up a clear that may apply to them, as with a new --dir"
+        return Loss(stored, cause, text)
     if not _keeps_drives(stored, card):
         cause = Cause.REPAIR if stored.listed and _is_repair(saved, planned) else Cause.DRIVES
         paths = ", ".join(sorted(str(drive.path) for drive in card.drives))
