@@ -92,7 +92,7 @@ def test_users_start_at_once_and_keep_their_ports(short_path: Path) -> None:
             (child, entry) for child in children if is_daemon(child) for entry in child.net_connections()
         ]
         listeners = {entry.laddr: child for child, entry in sockets if entry.status == psutil.CONN_LISTEN}
-        assert len(listeners) == 3
+        assert len(listeners) == 2  # The card, and the probes of the dataplane.
         for address, child in listeners.items():
             child.kill()
             child.wait(60)
