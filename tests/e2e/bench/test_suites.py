@@ -22,6 +22,7 @@ _NEED_DOWNLOADS = (
     "saved-prefill",
     "serving",
     "scheduler-cpu",
+    "shared-prefix",
 )
 _MARKS = {"tls": [pytest.mark.root, pytest.mark.unavailable(unavailable_reason())]}
 

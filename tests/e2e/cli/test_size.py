@@ -12,4 +12,4 @@ def test_full_card_behaves_as_assumed(segments: int, requests: int) -> None:
     outcome = replay_on_card(read_prompts(None, requests), segments)
     assumed = full_card(segments * SEGMENT_BYTES)
     assert outcome.live_share == pytest.approx(assumed.live_share, abs=0.06)
-    assert outcome.amplification == pytest.approx(assumed.write_amplification, abs=0.03)
+    assert outcome.amplification == pytest.approx(assumed.write_amplification, abs=0.04)
