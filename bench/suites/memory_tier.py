@@ -23,7 +23,7 @@ def run(options: Options, result: Result) -> None:
     require(build.returncode == 0, f"cannot build {_PROGRAM.name}")
     small, large = (8, 32) if options.quick else (128, 2048)
     turnovers = 3 if options.quick else 30
-    real_mib = 128 if options.quick else 4096
+    real_mib = 128 if options.quick else 1024
     result.conditions = {"turnovers": turnovers, "real_pages_mib": real_mib}
     for _ in range(options.repeats):
         for gibibytes in (small, large):

@@ -25,6 +25,7 @@ using Clock = std::chrono::steady_clock;
 
 // The number of times that the size changes during a turnover.
 constexpr std::uint64_t kSizesPerTurnover = 4;
+constexpr int kPageRounds = 8;
 constexpr std::size_t kLargeValueBytes = std::size_t{10} << 20U;
 
 class Mean {
@@ -87,14 +88,20 @@ void measure_pages(std::uint64_t bytes, std::size_t threads) {
            std::chrono::duration<double, std::nano>(Clock::now() - start).count();
   };
   PagePool pool(threads);
-  auto start = Clock::now();
-  while (pool.grow(bytes - pool.ready_bytes())) {
+  double faulting = 0;
+  double releasing = 0;
+  // Only the last round counts, because a virtual machine first has to get its free pages from its host.
+  for (int round = 0; round < kPageRounds; ++round) {
+    auto start = Clock::now();
+    while (pool.grow(bytes - pool.ready_bytes())) {
+    }
+    faulting = rate_since(start);
+    start = Clock::now();
+    while (pool.shrink(bytes)) {
+    }
+    releasing = rate_since(start);
   }
-  std::cout << "faulting in, GB/s: " << rate_since(start) << '\n';
-  start = Clock::now();
-  while (pool.shrink(bytes)) {
-  }
-  std::cout << "releasing, GB/s: " << rate_since(start) << '\n';
+  std::cout << "faulting in, GB/s: " << faulting << "\nreleasing, GB/s: " << releasing << '\n';
 }
 
 void measure_lookups(std::uint64_t capacity, std::size_t value_bytes) {
