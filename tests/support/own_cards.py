@@ -37,6 +37,10 @@ class Server:
     def wait_for_copies(self) -> None:
         self.cluster.wait_until(lambda: not self.counter("prefix_copies_pending"), "the copies")
 
+    def wait_for_memory_pages(self, size: int) -> None:
+        """Wait until the memory tier can take `size` bytes. It prepares pages once a client has connected."""
+        self.cluster.wait_until(lambda: self.counter("memory_tier_ready_bytes") >= size, "the tier's pages")
+
     @contextmanager
     def shedding_copies(self) -> Iterator[None]:
         """Occupy the half of the gateway's heap that copies may use, until the frame timeout of 30 s."""

@@ -132,7 +132,7 @@ def test_sealed_copies_reach_the_own_card_through_the_memory_tier(
 ) -> None:
     first, second = start(2, memory_tier_size=4 * VALUE, **sealing(tmp_path, encrypt))
     server = second.server
-    server.cluster.wait_until(lambda: server.counter("memory_tier_ready_bytes") >= 3 * VALUE, "pages")
+    server.wait_for_memory_pages(3 * VALUE)
     first.turn("ab")
     assert second.turn("ab") == 2
     assert server.counter("memory_tier_bytes") == server.counter("bytes_copied") == 2 * VALUE

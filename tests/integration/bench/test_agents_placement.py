@@ -79,4 +79,7 @@ def test_model_agrees_with_the_real_gateways() -> None:
             stack.enter_context(connect(server.gateway.socket, namespace="test", immutable_values=True))
             for server in servers
         ]
+        # A real tier skips a value while it has no ready page, and the model never does.
+        for server in servers:
+            server.wait_for_memory_pages(MEMORY_BYTES // 2)
         assert list(converse(clients, settle)) == expected
