@@ -159,6 +159,27 @@ def test_failure_of_the_farthest_part_costs_only_that_part(
     testbed.assert_clean(engine)
 
 
+@pytest.mark.parametrize(
+    ("layout", "blocks"), [pytest.param("window", 160, marks=pytest.mark.gate), ("recurrent", 70)]
+)
+@pytest.mark.usefixtures("always_load")
+def test_prompt_that_fills_most_of_the_device_runs_after_its_load_has_failed(
+    testbed: EmulatedTestbed, cluster: ShapedCluster, layout: str, blocks: int
+) -> None:
+    """vLLM counts the blocks that it has reserved for the request against its load of the part in memory."""
+    flags = {"max_model_len": 3 * PART + 16, "max_num_batched_tokens": 256}
+    engine = start(testbed, layout, blocks=blocks, flags=flags)
+    prompt = testbed.tokens(3 * PART + 5)
+    for parts in (1, 3):
+        run(testbed, engine, prompt[: parts * PART + 5])
+    empty_memory(testbed)
+    run(testbed, engine, prompt[: PART + 5])
+    cluster.cards[0].control("fault retrieve error status=0x87")
+    assert run(testbed, engine, prompt) <= PART
+    assert engine.stats().metrics["akv_load_failed_blocks"]
+    testbed.assert_clean(engine)
+
+
 @ALL_LAYOUTS
 @pytest.mark.usefixtures("small_chunks")
 def test_declined_peer_costs_only_its_part(

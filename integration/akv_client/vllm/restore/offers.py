@@ -167,9 +167,15 @@ class Offers:
         """Record whether vLLM admitted the last request. vLLM reports some allocations only steps later."""
         if offer := self._step.latest_offer:
             record, is_restore = offer
+            search = record.search
+            search.is_refused = is_restore and not record.holds_blocks
             if record.holds_blocks:
                 self._lookups.remove(record)
                 self._occupancy.add(record, is_restore=is_restore)
+            elif search.is_refused and record.is_abandoned:
+                # vLLM still reserves blocks for the request's stopped load, and counts them against this load
+                # too, which may therefore never fit. A prefill may use the reserved blocks.
+                search.give_up([], LoadMiss.FAILED if search.has_failed else LoadMiss.DECLINED)
 
     # Looking ahead in the queue, without vLLM's searches
 
@@ -284,7 +290,11 @@ class Offers:
         are_scarce = self._loads.blocks >= self._device.blocks * _LOADING_FRACTION
         if are_scarce and not self._planner.is_due(record):
             return Deferral.CARD
-        lengths = [other.request.num_tokens for other in self._unreserved() - {record}]
+        others = self._unreserved() - {record}
+        # vLLM may reserve more for a stopped load than `admits` assumes, and it stops at a refused load.
+        if record.search.is_refused and not all(other.holds_blocks for other in others):
+            return Deferral.PREFILL_BLOCKS
+        lengths = [other.request.num_tokens for other in others]
         return None if self._device.admits(record.request.num_tokens, lengths) else Deferral.PREFILL_BLOCKS
 
     def _unreserved(self) -> set[Record]:

@@ -107,6 +107,7 @@ class Search:
         found: The result of the latest lookup. A lookup that is absent, pending or failed counts as a miss.
         fresh_until: The time at which `found` becomes stale, or None if no lookup has started.
         is_offered: True once vLLM has tried to schedule the request.
+        is_refused: True if the latest offer had a load, for which vLLM gave the request no blocks.
         on_device: The length of the hit in vLLM's prefix cache, as of the latest offer. Before the first
             offer, it is an estimate.
         loaded: The number of tokens in the request's load, or 0 if there is no load or it was stopped.
@@ -121,6 +122,7 @@ class Search:
     found: Found = field(default_factory=Found)
     fresh_until: float | None = None
     is_offered: bool = False
+    is_refused: bool = False
     on_device: int = 0
     loaded: int = 0
     requested: int = 0

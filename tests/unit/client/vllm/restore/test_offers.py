@@ -285,6 +285,25 @@ def test_queue_stays_open_for_the_request_whose_blocks_a_hit_waits_for() -> None
     assert scheduler.walk([scheduler.add(), failed]) == [Deferral.PREFILL_BLOCKS, 0]
 
 
+def test_refused_hit_lets_a_request_whose_load_has_failed_run_first() -> None:
+    scheduler = Scheduler()
+    failed = scheduler.add(priority=1)
+    scheduler.end_load(scheduler.load(failed), has_failed=True)
+    failed.request.num_computed_tokens = 0
+    failed.request.status = Status.WAITING
+    urgent = scheduler.add()
+    assert scheduler.walk([urgent]) == [HIT]  # vLLM allocates nothing, and stops here.
+    assert scheduler.walk([urgent, failed]) == [Deferral.PREFILL_BLOCKS, 0]
+    scheduler.planner.remove(failed)
+    assert scheduler.walk([urgent]) == [HIT]
+
+
+def test_refused_hit_is_offered_again() -> None:
+    scheduler = Scheduler()
+    record = scheduler.add()
+    assert [scheduler.walk([record]) for _ in range(3)] == [[HIT]] * 3
+
+
 def test_hit_does_not_wait_for_loads_with_a_worse_priority() -> None:
     scheduler = Scheduler(blocks=64)
     scheduler.load(scheduler.add(prompt="shared", priority=1))
