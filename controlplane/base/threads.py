@@ -83,13 +83,25 @@ def start_daemon_thread(work: Callable[[], object], name: str) -> threading.Thre
 
 
 async def start_process(*command: str, **options: Any) -> asyncio.subprocess.Process:
-    """Call `asyncio.create_subprocess_exec`.
+    """Call `asyncio.create_subprocess_exec`. A cancellation takes effect at the caller's next `await`.
+
+    If asyncio is cancelled while it starts a short command, it reaps the command twice and logs a warning.
 
     Raises:
         OSError: The process cannot be started, or the thread on which asyncio would wait for it.
     """
+    starting = asyncio.create_task(asyncio.create_subprocess_exec(*command, **options))
+    is_cancelled = False
+    while not starting.done():
+        try:
+            await asyncio.wait([starting])
+        except asyncio.CancelledError:
+            is_cancelled = True
+    if is_cancelled and (caller := asyncio.current_task()):
+        caller.uncancel()  # The count of cancellations must stay the same, because timeouts depend on it.
+        caller.cancel()
     try:
-        return await asyncio.create_subprocess_exec(*command, **options)
+        return starting.result()
     except (BlockingIOError, RuntimeError) as error:
         raise _no_thread_error() from error
 

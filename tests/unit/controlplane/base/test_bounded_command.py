@@ -36,6 +36,24 @@ async def test_escaped_child_leaks_no_descriptor(tmp_path: Path, monkeypatch: py
             os.kill(int((tmp_path / "pid").read_text()), signal.SIGKILL)
 
 
+async def test_command_that_is_cancelled_during_its_start_is_reaped_once(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    earlier = set(psutil.Process().children())
+    command = asyncio.create_task(run_bounded(["/bin/sleep", "60"], 60, 1000))
+    while not (started := set(psutil.Process().children()) - earlier):
+        await asyncio.sleep(0)
+    command.cancel()
+    # The command exits before the loop runs again, as a short one does on a busy host.
+    [child] = started
+    child.kill()
+    os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)
+    with pytest.raises(asyncio.CancelledError):
+        await command
+    assert set(psutil.Process().children()) <= earlier
+    assert not caplog.records
+
+
 async def test_double_cancellation_closes_pipes(tmp_path: Path) -> None:
     """The second cancellation arrives while the killed child is being reaped."""
     started: list[asyncio.subprocess.Process] = []
