@@ -50,6 +50,7 @@ def peer(cluster: ShapedCluster) -> LocalCard:
 
 
 def start(testbed: EmulatedTestbed, layout: str, **arguments: Any) -> Engine:
+    arguments.setdefault("flags", {"max_model_len": 8 * PART})
     engine = testbed.engine(WIDE_LAYOUTS[layout], **arguments)
     testbed.wait_for_memory_tier()
     return engine
@@ -73,9 +74,9 @@ def card_bytes(testbed: EmulatedTestbed, direction: str) -> list[int]:
     return [metrics[card.serial][f"{direction}_bytes_total"] for card in testbed.cluster.cards]
 
 
-def spread(testbed: EmulatedTestbed, layout: str, engine: Engine) -> list[int]:
-    """Return a prompt with one `PART` in memory, a second on the own card, and a third on the peer."""
-    prompt = testbed.tokens(3 * PART + 5)
+def spread(testbed: EmulatedTestbed, layout: str, engine: Engine, length: int = 3 * PART) -> list[int]:
+    """Return a prompt with one `PART` in memory, a second on the own card, and the rest on the peer."""
+    prompt = testbed.tokens(length + 5)
     for parts in (1, 2):
         run(testbed, engine, prompt[: parts * PART + 5])
     run(testbed, start(testbed, layout, gateway=1, options=ALWAYS_LOAD), prompt)
@@ -186,9 +187,11 @@ def test_declined_peer_costs_only_its_part(
     testbed: EmulatedTestbed, cluster: ShapedCluster, peer: LocalCard, layout: str
 ) -> None:
     engine = start(testbed, layout, gpu=Gpu(tokens_per_second=10_000))
-    prompt = spread(testbed, layout, engine)
+    # The peer's part must outlast the measurement of its rate, which can take more than one `PART`.
+    length = 7 * PART
+    prompt = spread(testbed, layout, engine, length)
     cluster.set_rate(SLOW_LINK / 2, peer)
-    assert 2 * PART <= run(testbed, engine, prompt) < 3 * PART
+    assert 2 * PART <= run(testbed, engine, prompt) < length
     assert engine.stats().metrics["akv_declined_loads"]
     testbed.assert_clean(engine)
 
@@ -233,7 +236,8 @@ def test_dropped_stores_are_hits_in_memory_and_reach_the_card_later(
 
     testbed.evict(engine)
     assert [run(testbed, engine, prompt) for prompt in prompts] == [length] * len(prompts)
-    assert card_bytes(testbed, "read") == [0]
+    # A repeated write reads the envelope of the stored value, but no block is read.
+    assert sum(card_bytes(testbed, "read")) < engine.block_bytes()
 
     cluster.set_rate(UNLIMITED)
     cluster.wait_until(lambda: not testbed.counter("prefix_copies_pending"), "the late writes")
