@@ -214,9 +214,18 @@ def test_stores_that_are_cut_short_are_restorable(
 
     reader = testbed.engine(model, flags=flags, role="kv_consumer")
     reader.complete_all(prompts)
-    assert reader.stats().metrics["akv_load_bytes"] > 0
-    if layout == "dense":  # A hybrid model cannot use the chunks before a checkpoint that was dropped.
-        assert reader.stats().metrics["akv_load_bytes"] == written["akv_store_bytes"]
+    if layout == "dense":
+        assert reader.stats().metrics["akv_load_bytes"] == written["akv_store_bytes"] > 0
+        return
+
+    # A hybrid model cannot use the chunks before a dropped checkpoint, until a request stores the rest.
+    def is_restored_after_a_repeat() -> bool:
+        engine.complete(prompts[0])
+        testbed.evict(engine)
+        testbed.evict(reader)
+        return reader.complete(prompts[0]).external_tokens >= 960  # The last checkpoint of a state.
+
+    cluster.wait_until(is_restored_after_a_repeat, "the rest of the first prompt")
 
 
 @pytest.mark.gate

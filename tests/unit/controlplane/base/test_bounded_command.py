@@ -41,13 +41,13 @@ async def test_command_that_is_cancelled_during_its_start_is_reaped_once(
 ) -> None:
     earlier = set(psutil.Process().children())
     command = asyncio.create_task(run_bounded(["/bin/sleep", "60"], 60, 1000))
-    while not (started := set(psutil.Process().children()) - earlier):
+    while not (started := set(psutil.Process().children()) - earlier):  # noqa: ASYNC110 - no event exists
         await asyncio.sleep(0)
     command.cancel()
     # The command exits before the loop runs again, as a short one does on a busy host.
     [child] = started
     child.kill()
-    os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)
+    os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)  # noqa: ASYNC222 - the loop must not run
     with pytest.raises(asyncio.CancelledError):
         await command
     assert set(psutil.Process().children()) <= earlier
