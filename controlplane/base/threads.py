@@ -85,7 +85,7 @@ def start_daemon_thread(work: Callable[[], object], name: str) -> threading.Thre
 async def start_process(*command: str, **options: Any) -> asyncio.subprocess.Process:
     """Call `asyncio.create_subprocess_exec`. A cancellation takes effect at the caller's next `await`.
 
-    If asyncio is cancelled while it starts a short command, it reaps the command twice and logs a warning.
+    A cancellation during the start would make asyncio reap a short command twice, and log a warning.
 
     Raises:
         OSError: The process cannot be started, or the thread on which asyncio would wait for it.

@@ -167,7 +167,7 @@ def test_failure_of_the_farthest_part_costs_only_that_part(
 def test_prompt_that_fills_most_of_the_device_runs_after_its_load_has_failed(
     testbed: EmulatedTestbed, cluster: ShapedCluster, layout: str, blocks: int
 ) -> None:
-    """vLLM counts the blocks that it has reserved for the request against its load of the part in memory."""
+    """vLLM keeps the failed load's blocks reserved, so a second load, of the part in memory, cannot fit."""
     flags = {"max_model_len": 3 * PART + 16, "max_num_batched_tokens": 256}
     engine = start(testbed, layout, blocks=blocks, flags=flags)
     prompt = testbed.tokens(3 * PART + 5)

@@ -291,7 +291,8 @@ class Offers:
         if are_scarce and not self._planner.is_due(record):
             return Deferral.CARD
         others = self._unreserved() - {record}
-        # vLLM may reserve more for a stopped load than `admits` assumes, and it stops at a refused load.
+        # vLLM may reserve more blocks for a stopped load than `admits` assumes, and vLLM examines no request
+        # behind a refused load. Defer this hit, so that the stopped load's request can run.
         if record.search.is_refused and not all(other.holds_blocks for other in others):
             return Deferral.PREFILL_BLOCKS
         lengths = [other.request.num_tokens for other in others]

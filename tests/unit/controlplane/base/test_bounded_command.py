@@ -41,8 +41,10 @@ async def test_command_that_is_cancelled_during_its_start_is_reaped_once(
 ) -> None:
     earlier = set(psutil.Process().children())
     command = asyncio.create_task(run_bounded(["/bin/sleep", "60"], 60, 1000))
-    while not (started := set(psutil.Process().children()) - earlier):  # noqa: ASYNC110 - no event exists
-        await asyncio.sleep(0)
+    # Check after each iteration of the loop, because a slower poll would miss the start.
+    async with asyncio.timeout(60):
+        while not (started := set(psutil.Process().children()) - earlier):  # noqa: ASYNC110
+            await asyncio.sleep(0)
     command.cancel()
     # The command exits before the loop runs again, as a short one does on a busy host.
     [child] = started
