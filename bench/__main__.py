@@ -17,6 +17,7 @@ from bench.options import Options
 from bench.results import BenchmarkError, Result
 from bench.suites import (
     agents,
+    busy_engine,
     encryption,
     eviction,
     failures,
@@ -45,6 +46,7 @@ SUITES: dict[str, Callable[[Options, Result], None]] = {
     "peers-disk": peers_disk.run,
     "peers-memory": peers_memory.run,
     "restore": restore.run,
+    "busy-engine": busy_engine.run,
     "lookup": lookup.run,
     "memory-tier": memory_tier.run,
     "eviction": eviction.run,
@@ -116,6 +118,14 @@ def _parser() -> argparse.ArgumentParser:
     )
     add("--trace", type=Path, help="Mooncake or agentic trace (default: generated conversations)")
     add("--peers-dir", type=Path, default="build/peers", help="peer installation (default: %(default)s)")
+    add(
+        "--against",
+        type=Path,
+        action="append",
+        default=[],
+        metavar="CLONE",
+        help="also measure the akv that `tools/setup run` has built in this folder; repeatable (busy-engine)",
+    )
     return parser
 
 

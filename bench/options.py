@@ -20,6 +20,7 @@ class Options:
     systems: list[str] | None
     trace: Path | None
     peers_dir: Path
+    against: list[Path]
 
     def select_systems(self, known: Collection[str]) -> list[str]:
         """Return the systems to measure. Raises BenchmarkError if `--systems` names an unknown one."""

@@ -8,6 +8,7 @@ import shlex
 import signal
 import socket
 import struct
+import sys
 import uuid
 from collections.abc import Sequence
 from contextlib import closing, suppress
@@ -114,6 +115,7 @@ class AkvEngine(Engine):
     Args:
         capacity: The bytes of the server's file.
         options: The connector's options, as for `akv run --option`.
+        python: The interpreter whose installation of akv runs the server and supplies the connector.
     """
 
     def __init__(
@@ -126,10 +128,12 @@ class AkvEngine(Engine):
         *,
         options: Sequence[str] = (),
         variables: Sequence[str] = (),
+        python: Path = Path(sys.executable),
     ) -> None:
         self._directory = folder / "akv"
         words = [f"--dir={self._directory}", f"--capacity={capacity}", *(f"--option={o}" for o in options)]
-        super().__init__(name, model, folder, flags, [*variables, *python_module("akv.cli", "run", *words)])
+        _, *arguments = python_module("akv.cli", "run", *words)
+        super().__init__(name, model, folder, flags, [*variables, str(python), *arguments])
 
     def stop(self) -> int | None:
         """Stop the engine, and wait until its server has followed."""

@@ -14,6 +14,7 @@ from bench.suites import peers_disk, peers_memory
 _NEED_DOWNLOADS = (
     "gpu",
     "agents",
+    "busy-engine",
     "peers-disk",
     "peers-memory",
     "failures",
