@@ -21,7 +21,8 @@ constexpr std::uint64_t kLargeSegmentBytes = std::uint64_t{128} << 20U;
 constexpr std::uint64_t kMaxRoundedSegmentBytes = 3 * kLargeSegmentBytes;
 // Limits the data that a power cut can undo and that recovery must verify.
 constexpr std::uint64_t kMaxUnsyncedBytes = std::uint64_t{1} << 30U;
-// Spare segments hold no values, so a card has at most one of them for this many segments.
+// Spare segments hold no values, so a card has one of them for this many segments. The count is rounded up,
+// because the writer often waits for the sync of a single spare, and can fill a second one meanwhile.
 constexpr std::uint32_t kSegmentsPerSpare = 64;
 // Limits the growth of a card that was formatted with small segments, because each segment needs memory and
 // two reads at startup.
@@ -187,8 +188,8 @@ SyncLimits plan_sync_limits(const Superblock& layout, bool direct) noexcept {
   const auto fitting =
       std::clamp<std::uint64_t>(kMaxUnsyncedBytes / layout.segment_bytes, 2, layout.segments);
   const auto unsynced = static_cast<std::uint32_t>(fitting);
-  return {.unsynced_segments = unsynced,
-          .spare_segments = std::clamp(layout.segments / kSegmentsPerSpare, 1U, unsynced)};
+  const auto spares = (layout.segments + kSegmentsPerSpare - 1) / kSegmentsPerSpare;
+  return {.unsynced_segments = unsynced, .spare_segments = std::min(spares, unsynced)};
 }
 
 std::uint64_t default_max_keys(std::uint64_t capacity) noexcept {

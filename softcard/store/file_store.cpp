@@ -413,7 +413,7 @@ std::optional<std::uint32_t> FileStore::choose_victim() {
     } else {
       if (*segment == segments_.active().index && !writer_.rotate()) return std::nullopt;
       // Choose again after the sync, because a mark that fails during the sync expedites another segment.
-      writer_.sync();
+      if (!writer_.sync()) return std::nullopt;
     }
   }
 }

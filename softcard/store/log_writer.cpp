@@ -83,8 +83,7 @@ void LogWriter::seal_active() {
 bool LogWriter::write_footer(std::uint64_t offset, std::span<const std::byte> footer) {
   if (!active_is_recovered_ || table_.empty()) return file_.write(offset, {footer});
   const auto table = footer.first(footer.size() - layout_.align);
-  if (!file_.write(offset, {table})) return false;
-  sync();
+  if (!file_.write(offset, {table}) || !sync()) return false;
   return file_.write(offset + table.size(), {footer.last(layout_.align)});
 }
 
@@ -95,7 +94,7 @@ bool LogWriter::rotate() {
   const std::uint64_t sequence = previous.sequence + sequence_step_;
   const std::uint64_t erasure = segments_.erasure_of(*next);
   if (!is_syncing() || !schedule_.may_open(sequence, erasure)) finish_sync();
-  if (!schedule_.may_open(sequence, erasure)) sync();
+  if (!schedule_.may_open(sequence, erasure) && !sync()) return false;
   seal_active();
   SegmentHeader header{.sequence = sequence,
                        .previous_sequence = previous.sequence,
@@ -142,9 +141,9 @@ void LogWriter::sync_if_due() {
   if (!is_syncing() && schedule_.is_due(position(), segments_.free_segments(), Clock::now())) start_sync();
 }
 
-void LogWriter::sync() {
+bool LogWriter::sync() {
   start_sync();
-  finish_sync();
+  return finish_sync();
 }
 
 LogPosition LogWriter::position() const noexcept {
@@ -160,19 +159,20 @@ void LogWriter::start_sync() {
   // If no thread can be started, the sync is deferred to finish_sync().
   sync_ = std::async(kThreadIfPossible, [this] {
     marker_.flush();
-    if (file_.sync()) return;
+    if (file_.sync()) return true;
     const int error = errno;
     if (const auto occurrences = sync_error_log_.count(); occurrences != 0)
       log_event(Level::error, "file_sync_failed", {{"errno", error}, {"times", occurrences}});
+    return false;
   });
   schedule_.on_started(position(), Clock::now());
 }
 
-// Waits for the sync that start_sync() started, if there is one.
-void LogWriter::finish_sync() {
-  if (!sync_.valid()) return;
-  sync_.get();
+// Waits for the sync that start_sync() started. Returns false if there is none, or if it fails.
+bool LogWriter::finish_sync() {
+  if (!sync_.valid() || !sync_.get()) return false;
   schedule_.on_finished();
+  return true;
 }
 
 }  // namespace akv::softcard

@@ -57,16 +57,16 @@ class LogWriter {
 
   // Starts a sync in the background if one is due and none is running.
   void sync_if_due();
-  // Blocks until all finished writes and all marks are durable. A failed sync is logged and counts as a
-  // drive error.
-  void sync();
+  // Blocks until all finished writes and all marks are durable. Returns false if the sync fails, which is
+  // logged and counts as a drive error. A failed sync allows no segment to be erased or reused.
+  bool sync();
 
  private:
   [[nodiscard]] bool write_footer(std::uint64_t offset, std::span<const std::byte> footer);
   [[nodiscard]] LogPosition position() const noexcept;
   [[nodiscard]] bool is_syncing() const;
   void start_sync();
-  void finish_sync();
+  bool finish_sync();
 
   CardFile& file_;
   SegmentManager& segments_;
@@ -80,7 +80,7 @@ class LogWriter {
   LogRateLimiter seal_error_log_;
   LogRateLimiter sync_error_log_;
   StaleMarker marker_;
-  std::future<void> sync_;  // declared last, because the sync thread uses the other members
+  std::future<bool> sync_;  // declared last, because the sync thread uses the other members
 };
 
 }  // namespace akv::softcard

@@ -305,7 +305,7 @@ void Recovery::enforce_max_keys() {
   while (!index_.has_space(0) && dropped_ + 1 < replayed_) {
     const std::uint32_t oldest = found_[dropped_].info.index;
     index_.drop_segment(oldest, reader_.list_records(segments_.info(oldest)));
-    if (!writer_.is_synced(oldest)) writer_.sync();
+    if (!writer_.is_synced(oldest) && !writer_.sync()) return segments_.expedite(oldest);
     writer_.start_erase(oldest);
     if (!file_.finish_write()) return segments_.expedite(oldest);
     segments_.release(oldest);

@@ -44,7 +44,7 @@ class SyncSchedule {
   // Returns the sequence number of the oldest segment that a power cut may tear.
   [[nodiscard]] std::uint64_t first_unsynced() const noexcept { return durable_.sequence; }
 
-  // Only one sync runs at a time.
+  // Only one sync runs at a time. Call on_finished() only if it has succeeded.
   void on_started(LogPosition position, TimePoint now) noexcept {
     started_ = position;
     started_at_ = now;
@@ -54,7 +54,7 @@ class SyncSchedule {
  private:
   const std::uint32_t max_unsynced_;
   LogPosition started_;  // where the log was when the last sync started
-  LogPosition durable_;  // the same for the last sync that has finished
+  LogPosition durable_;  // the same for the last sync that has succeeded
   TimePoint started_at_{};
 };
 

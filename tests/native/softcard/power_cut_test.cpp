@@ -2,6 +2,7 @@
 #include <sys/uio.h>
 
 #include <condition_variable>
+#include <future>
 #include <map>
 #include <mutex>
 #include <set>
@@ -33,13 +34,14 @@ class VolatileDrives {
     for (const iovec& vector : vectors)
       write.bytes += std::string_view(static_cast<const char*>(vector.iov_base), vector.iov_len);
     EXPECT_FALSE(erases_unsynced_segment(drive_of(fd)));
+    EXPECT_FALSE(reuses_unsynced_segment(drive_of(fd)));
     ++position_;
     written_.notify_all();
   }
 
   // Covers only the earlier writes, and lasts for as long as the store keeps writing, which is the worst
-  // case.
-  void on_sync(int fd) {
+  // case. Returns false if the sync fails.
+  bool on_sync(int fd) {
     std::unique_lock lock(mutex_);
     Drive& drive = drive_of(fd);
     const std::size_t covered_writes = drive.writes.size();
@@ -47,10 +49,12 @@ class VolatileDrives {
     written_.wait(lock, [this] { return !held_; });
     while (written_.wait_for(lock, std::chrono::microseconds(500)) == std::cv_status::no_timeout) {
     }
-    if (position_ == cut_) return;
+    if (drive.path == failing_) return false;
+    if (position_ == cut_) return true;
     drive.synced_writes = covered_writes;
     drive.previous_synced_position = std::exchange(drive.synced_position, covered_position);
     drive.synced_size = fs::file_size(drive.path);
+    return true;
   }
 
   [[nodiscard]] std::size_t position() const {
@@ -70,6 +74,12 @@ class VolatileDrives {
     const std::lock_guard lock(mutex_);
     held_ = held;
     written_.notify_all();
+  }
+
+  // Makes the syncs of one drive fail, or of none.
+  void fail_syncs(std::optional<fs::path> drive) {
+    const std::lock_guard lock(mutex_);
+    failing_ = std::move(drive);
   }
 
   // Leaves the files as the next boot finds them, and returns the position up to which all were synced.
@@ -109,6 +119,15 @@ class VolatileDrives {
     });
   }
 
+  // Returns true if the drive's last write opens a segment whose erasure was never synced.
+  static bool reuses_unsynced_segment(const Drive& drive) {
+    const Write& last = drive.writes.back();
+    if (!last.bytes.starts_with("ASEG")) return false;
+    return std::ranges::any_of(std::span(drive.writes).subspan(drive.synced_writes), [&](const Write& write) {
+      return write.offset == last.offset && write.bytes.find_first_not_of('\0') == std::string::npos;
+    });
+  }
+
   // Each drive has its own sector size and luck.
   static void lose_unsynced_writes(Drive& drive, std::mt19937& rng) {
     const auto size = rng() % 2 == 0 ? drive.synced_size : fs::file_size(drive.path);
@@ -139,6 +158,7 @@ class VolatileDrives {
   std::vector<Drive> drives_;
   std::size_t position_{0};
   bool held_{false};
+  std::optional<fs::path> failing_;
 };
 
 // --gtest_random_seed=N tries other cuts.
@@ -342,6 +362,58 @@ TEST_P(PowerCuts, FullCardFillsItsSpareSegmentsDuringOneSync) {
   store.reset();
 }
 
+TEST_P(PowerCuts, SegmentIsReusedOnlyAfterASyncHasSucceededOnEveryDrive) {
+  CardFileSpec card = file_spec(2048 * kKiB);
+  card.paths = drive_paths(directory_, 2);
+  const Superblock layout = plan_layout(card, 2);
+  card.sync_limits = plan_sync_limits(layout, /*direct=*/true);
+  ASSERT_EQ(card.sync_limits->spare_segments, 2U);
+  std::optional<FileStore> store(card);
+  // Returns the number of puts before the first failure. Two values fill a segment.
+  auto put_values = [&, number = 0U](unsigned count) mutable {
+    const Value largest = value_of(store->max_value_bytes(), 0);
+    unsigned stored = 0;
+    while (stored < count && store->put(key(number++), largest) == nvme::kSuccess)
+      ++stored;
+    return stored;
+  };
+  ASSERT_EQ(put_values(3 * layout.segments), 3 * layout.segments);
+  store.reset();
+  VolatileDrives drives(card.paths, SIZE_MAX);
+  store.emplace(card);
+  EXPECT_EQ(put_values(8), 8U);
+
+  // At most the active segment and the two spares can be filled, and further puts evict nothing.
+  drives.fail_syncs(card.paths[1]);
+  EXPECT_LE(put_values(100), 6U);
+  const auto evictions = store->stats().evictions;
+  EXPECT_EQ(put_values(1), 0U);
+  EXPECT_EQ(store->stats().evictions, evictions);
+  drives.fail_syncs(std::nullopt);
+  EXPECT_EQ(put_values(1), 1U);
+
+  // That put has synced both spares. The writer fills them during the next sync, and then has to wait.
+  drives.hold_syncs(true);
+  EXPECT_EQ(put_values(3), 3U);
+  auto waiting = std::async(std::launch::async, [&] { return put_values(4); });
+  EXPECT_EQ(waiting.wait_for(std::chrono::milliseconds(100)), std::future_status::timeout);
+  drives.hold_syncs(false);
+  EXPECT_EQ(waiting.get(), 4U);
+  store.reset();
+}
+
+TEST_P(PowerCuts, PutFailsIfTheSegmentThatItMustEraseCannotBeSynced) {
+  start_with_blank_drives(1);
+  card_.max_keys = 1;
+  VolatileDrives drives(card_.paths, SIZE_MAX);
+  FileStore store(card_);
+  EXPECT_EQ(store.put(key(0), value(0)), nvme::kSuccess);
+  drives.fail_syncs(card_.paths[0]);
+  EXPECT_EQ(store.put(key(1), value(1)), nvme::kInternalError);
+  drives.fail_syncs(std::nullopt);
+  EXPECT_EQ(store.put(key(1), value(1)), nvme::kSuccess);
+}
+
 // Random cuts rarely tear the footer of the same segment twice.
 TEST_P(PowerCuts, NewTrailerDoesNotValidateTheTableOfAnEarlierRun) {
   const CardFileSpec card = file_spec(300 * kKiB);
@@ -398,8 +470,9 @@ ssize_t __wrap_pwritev(int fd, const iovec* vectors, int count, off_t offset) {
 int __wrap_fdatasync(int fd) {
   auto* const drive = akv::softcard::test::VolatileDrives::current;
   if (drive == nullptr) return __real_fdatasync(fd);
-  drive->on_sync(fd);
-  return 0;
+  if (drive->on_sync(fd)) return 0;
+  errno = EIO;
+  return -1;
 }
 
 }  // extern "C"
