@@ -15,6 +15,7 @@ from akv_client._memory.buffers import pin_buffer
 from akv_client._memory.regions import Region, allocate_region, wrap_region
 from akv_client._native import Call
 from akv_client._protocol import wire
+from akv_client._protocol.handshake import BACKLOG_VERSION
 from akv_client._transport import calls
 from akv_client._transport.io_thread import IoThread
 from akv_client.config import ClientConfig, check_timeout
@@ -67,6 +68,11 @@ class Client:
     def has_memory_tier(self) -> bool:
         """True if this client has set `immutable_values`, and its latest gateway has a memory tier."""
         return self._thread.has_memory_tier
+
+    @property
+    def has_backlog(self) -> bool:
+        """True if the client `has_memory_tier`, and its gateway reports the `memory_only` values taken."""
+        return self._thread.has_memory_tier and self._thread.version >= BACKLOG_VERSION
 
     @property
     def counters(self) -> dict[str, int]:
@@ -141,10 +147,20 @@ class Client:
         return self._submit(call, calls.exists_result)
 
     def submit_anchor(
-        self, hashes: Sequence[Key], *, extend: bool = False, timeout: float | None = None
+        self,
+        hashes: Sequence[Key],
+        *,
+        extend: bool = False,
+        memory_only: bool = False,
+        timeout: float | None = None,
     ) -> Request[bool]:
-        """Start `anchor` without blocking."""
-        call = calls.make_anchor_call(hashes, self._timeout(timeout), extend=extend)
+        """Start `anchor` without blocking.
+
+        With `memory_only`, which requires `has_backlog`, the request waits for no card. The gateway anchors
+        the prompt later, before it writes this client's `memory_only` values with that anchor.
+        """
+        flags = wire.MEMORY_ONLY if memory_only else 0
+        call = calls.make_anchor_call(hashes, self._timeout(timeout), extend=extend, flags=flags)
         return self._submit(call, calls.anchor_result)
 
     def submit_get(
@@ -178,8 +194,9 @@ class Client:
         """Start `put` without blocking. Do not modify the buffers until the request is released.
 
         With `memory_only`, the request waits for no card, and every result is NOT_STORED. If the client
-        `has_memory_tier`, the values enter that tier. If there is also an `anchor`, the gateway tries to
-        store them on the anchor's card later.
+        `has_memory_tier`, the values enter that tier. If there is also an `anchor`, they join the gateway's
+        backlog, from which it writes them to the anchor's card. If the client `has_backlog`, store the values
+        that are not in `Request.memory_keys` again without `memory_only`.
         """
         flags = wire.TRAILING if trailing else 0
         if memory_only:

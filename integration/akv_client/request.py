@@ -63,7 +63,10 @@ class Request(Generic[_T]):
 
     @property
     def memory_keys(self) -> bytes:
-        """Per key of a lookup without `anchor`, 1 if the memory tier has it. Empty if the tier is unused."""
+        """Per key of a lookup without `anchor`, 1 if the memory tier has it. Empty if the tier is unused.
+
+        For a PUT with `memory_only`, a key has 1 if the gateway took its value.
+        """
         return self._call.memory_keys()
 
     def result(self) -> _T:

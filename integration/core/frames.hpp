@@ -285,7 +285,9 @@ class FrameCodec {
   // Decodes the reply to PUT, DELETE or ANCHOR.
   void decode_statuses(Frame& frame, const Reply& reply) {
     Call& call = *frame.call;
-    reply.check_length(frame.count * sizeof(EntryStatus));
+    const size_t table_bytes = frame.count * sizeof(EntryStatus);
+    const bool has_memory_keys = (call.flags & wire::kMemoryOnly) != 0 && reply.body.size() > table_bytes;
+    reply.check_length(table_bytes + (has_memory_keys ? (frame.count + 7) / 8 : 0));
     std::vector<uint64_t> results(frame.count, code(EntryStatus::not_stored));
     for (size_t i = 0; i < frame.count; ++i) {
       const auto status = reply.at<EntryStatus>(i);
@@ -303,8 +305,12 @@ class FrameCodec {
         protocol_error("invalid PUT status " + std::to_string(code(status)));
       }
     }
-    if (!call.done()) {
-      std::ranges::copy(results, call.results.data() + frame.start);
+    if (call.done()) {
+      return;
+    }
+    std::ranges::copy(results, call.results.data() + frame.start);
+    if (has_memory_keys) {
+      decode_bitmap(frame, reply.body.substr(table_bytes), call.memory_keys);
     }
   }
 

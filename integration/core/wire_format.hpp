@@ -17,10 +17,11 @@ namespace akv::wire {
 inline constexpr std::uint32_t kMagic = 0x31564B41;  // "AKV1"
 // Increment the version with any change, even a new opcode or flag. tests/formats has a recording of each
 // version.
-inline constexpr std::uint16_t kVersion = 3;
+inline constexpr std::uint16_t kVersion = 4;
 // The wire version of the first release. A gateway supports every version from kOldestVersion to kVersion.
 inline constexpr std::uint16_t kOldestVersion = 2;
 inline constexpr std::uint16_t kMemoryTierVersion = 3;  // the first version whose frames mention the tier
+inline constexpr std::uint16_t kBacklogVersion = 4;     // the first version whose replies mention the backlog
 inline constexpr std::uint16_t kReply = 0x8000;  // set in the opcode of every frame that the gateway sends
 inline constexpr std::uint16_t kErrorOpcode = 0xFFFF;
 
@@ -39,7 +40,7 @@ inline constexpr std::uint16_t kPrefixOnly = 1;  // EXISTS: stop at the first ab
 inline constexpr std::uint16_t kAnchored = 2;
 inline constexpr std::uint16_t kTrailing = 4;     // PUT: later blocks do not depend on these values
 inline constexpr std::uint16_t kNoCopy = 8;       // GET: keep no copy of values from other servers
-inline constexpr std::uint16_t kMemoryOnly = 16;  // PUT: give the values only to the memory tier
+inline constexpr std::uint16_t kMemoryOnly = 16;  // PUT and ANCHOR: wait for no card
 inline constexpr std::uint16_t kHistory = 32;     // STATS: list the engines that have used the namespace
 
 // No card has this id, so that a client can use it for the memory tier.

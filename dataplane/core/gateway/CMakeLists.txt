@@ -1,8 +1,10 @@
 add_library(akv_gateway STATIC
             protocol/frame_reader.cpp protocol/handshake.cpp protocol/requests.cpp protocol/send_queue.cpp
             protocol/wire.cpp
+            io/bounce_pool.cpp
             io/card_channel.cpp io/delete.cpp io/drr_scheduler.cpp io/write_counters.cpp io/get_and_verify.cpp io/put.cpp
             io/memory_channel.cpp io/memory_fill.cpp io/put_order.cpp io/split_batch.cpp io/value_copy.cpp
+            placement/backlog.cpp placement/backlog_space.cpp placement/backlog_write.cpp
             placement/fanout.cpp placement/locate.cpp placement/lookup.cpp placement/memory_write.cpp
             placement/policy.cpp
             placement/prefix_copier.cpp placement/prefix_copy.cpp placement/prefix_refresher.cpp

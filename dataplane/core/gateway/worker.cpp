@@ -27,7 +27,7 @@ Worker::Worker(std::size_t index, SharedState& shared)
                          .background_lookups = background_lookups_,
                          .late_cards = late_cards_},
       copier_(placement_context_, *shared.inline_memory, shared.prefix_copies),
-      router_(placement_context_, copier_, read_copier_),
+      router_(placement_context_, copier_, shared.backlog),
       memory_channel_(reactor_, shared.memory_tier.get(), *this),
       destroy_closed_(reactor_, [this] { closed_.clear(); }) {
   reactor_.export_busy_time(counters_.cell(Counter::busy_ns));

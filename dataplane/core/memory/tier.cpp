@@ -44,8 +44,13 @@ Tier::Claim::Claim(Tier& tier, const kv::CardKey& key) : tier_(tier) {
 }
 
 Tier::Claim::~Claim() {
+  std::shared_ptr<const Value> evicted;
   const std::lock_guard lock(tier_.mutex_);
+  const kv::CardKey key = position_->first;
   tier_.claims_.erase(position_);
+  const auto found = tier_.values_.find(key);
+  const bool is_evicted = found != tier_.values_.end() && found->second.handle == EvictionPolicy::kNone;
+  if (is_evicted && !tier_.claims_.contains(key)) evicted = tier_.remove(key);
 }
 
 // An orphan is still useful here, because a card or the engine itself may have its parent.
@@ -83,7 +88,7 @@ std::shared_ptr<const Value> Tier::find(const kv::CardKey& key, Use use) {
   std::unique_lock lock(mutex_);
   const auto found = values_.find(key);
   if (found == values_.end()) return nullptr;
-  policy_.touch(found->second.handle, use, policy_time());
+  if (found->second.handle != EvictionPolicy::kNone) policy_.touch(found->second.handle, use, policy_time());
   std::shared_ptr<const Value> value = found->second.value;
   lock.unlock();
   if (!value->seems_reclaimed()) return value;
@@ -92,7 +97,7 @@ std::shared_ptr<const Value> Tier::find(const kv::CardKey& key, Use use) {
 }
 
 std::shared_ptr<Value> Tier::allocate(std::size_t bytes) {
-  const std::size_t rounded = (bytes + kBlockBytes - 1) / kBlockBytes * kBlockBytes;
+  const std::size_t rounded = allocation_for(bytes);
   if (rounded == 0 || rounded > value_limit()) return nullptr;
   // A fill makes room only for itself. The tier's thread evicts for a lower capacity, which takes far longer.
   const std::uint64_t limit = std::max(value_limit(), used_bytes());
@@ -126,6 +131,11 @@ void Tier::insert(const Claim& claim, std::shared_ptr<const Value> value) {
   values_.emplace(key, Stored{std::move(value), handle});
 }
 
+bool Tier::is_claimed(const kv::CardKey& key) {
+  const std::lock_guard lock(mutex_);
+  return claims_.contains(key);
+}
+
 void Tier::invalidate(const kv::CardKey& key, const Claim* spared) {
   std::shared_ptr<const Value> removed;
   const std::lock_guard lock(mutex_);
@@ -151,7 +161,7 @@ void Tier::set_live_tag(std::uint32_t namespace_id, std::uint8_t tag) {
 std::shared_ptr<const Value> Tier::remove(const kv::CardKey& key) {
   const auto node = values_.extract(key);
   if (!node) return nullptr;
-  policy_.erase(node.mapped().handle);
+  if (node.mapped().handle != EvictionPolicy::kNone) policy_.erase(node.mapped().handle);
   return node.mapped().value;
 }
 
@@ -185,8 +195,10 @@ std::uint64_t Tier::wanted_growth() const noexcept {
 bool Tier::evict() {
   std::shared_ptr<const Value> evicted;
   const std::lock_guard lock(mutex_);
-  if (values_.empty()) return false;
-  evicted = values_.extract(policy_.evict(policy_time()).bytes).mapped().value;
+  if (policy_.size() == 0) return false;
+  const kv::CardKey key = policy_.evict(policy_time()).bytes;
+  values_.at(key).handle = EvictionPolicy::kNone;
+  if (!claims_.contains(key)) evicted = remove(key);
   return true;
 }
 

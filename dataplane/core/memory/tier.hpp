@@ -29,7 +29,8 @@ class Tier {
   using Use = EvictionPolicy::Use;
 
   // The right to insert a key, which invalidate() withdraws. Take it before a card is read or written, so
-  // that a value that is replaced or deleted meanwhile stays out of the tier.
+  // that a value that is replaced or deleted meanwhile stays out of the tier. The tier does not evict a
+  // claimed key's value before the last claim has ended.
   class Claim {
    public:
     Claim(Tier& tier, const kv::CardKey& key);
@@ -59,6 +60,10 @@ class Tier {
   // Starts to keep pages ready. A gateway that never has a client thus takes no memory.
   void expect_values();
 
+  // Returns the capacity that a value of this size uses.
+  [[nodiscard]] static std::size_t allocation_for(std::size_t bytes) noexcept {
+    return (bytes + kBlockBytes - 1) / kBlockBytes * kBlockBytes;
+  }
   // Returns the value and counts a use of it, or returns null if the value is absent or was reclaimed.
   [[nodiscard]] std::shared_ptr<const Value> find(const kv::CardKey& key, Use use);
   // Returns memory for a new value, and evicts other values if necessary. Never waits for a page fault, but
@@ -66,6 +71,7 @@ class Tier {
   [[nodiscard]] std::shared_ptr<Value> allocate(std::size_t bytes);
   // Adds a value under the claim's key, unless the key is present or the claim was withdrawn.
   void insert(const Claim& claim, std::shared_ptr<const Value> value);
+  [[nodiscard]] bool is_claimed(const kv::CardKey& key);
   // Removes the key, and withdraws all claims to it except `spared`.
   void invalidate(const kv::CardKey& key, const Claim* spared = nullptr);
   // Removes a value that has lost a page, unless the key has another value by now.
@@ -80,7 +86,7 @@ class Tier {
  private:
   struct Stored {
     std::shared_ptr<const Value> value;
-    EvictionPolicy::Handle handle{EvictionPolicy::kNone};
+    EvictionPolicy::Handle handle{EvictionPolicy::kNone};  // kNone if only a claim delays the eviction
   };
   struct KeyHash {
     std::size_t operator()(const kv::CardKey& key) const { return EvictionPolicy::hash({key, sizeof key}); }

@@ -20,7 +20,8 @@ FEATURE_IMMUTABLE_VALUES = 32
 NONCE_BYTES = 32
 
 _OLDEST_VERSION = 2  # It lacks only the memory tier, which a gateway must grant before it is used.
-_VERSION = 3
+_VERSION = 4
+BACKLOG_VERSION = 4
 _MAX_FRAME = 2 << 30  # Keeps the length of any request, with its prefix, within 32 bits.
 _REQUEST = struct.Struct("<HHHBBQ32s32sH")
 _REPLY = struct.Struct("<H2xIQIIIIII8x32s")
@@ -59,9 +60,13 @@ class Handshake:
     """The client's side of one handshake. Not thread-safe. `nonce` is NONCE_BYTES fresh random bytes.
 
     Send `hello()` and pass the reply to `receive`. Repeat until `receive` returns the limits.
+
+    Attributes:
+        version: The agreed version of the protocol, once `receive` has returned the limits.
     """
 
     def __init__(self, config: ClientConfig, nonce: bytes) -> None:
+        self.version = 0
         self._config = config
         self._namespace = config.namespace.encode()
         self._nonce = nonce
@@ -132,6 +137,7 @@ class Handshake:
             or not limits.max_value + limits.max_batch * wire.ENTRY_BYTES <= limits.max_frame <= _MAX_FRAME
         ):
             raise ProtocolError(f"invalid HELLO reply: version {version}, {limits}")
+        self.version = version
         return limits
 
     def _accept_challenge(self, server_nonce: memoryview) -> None:

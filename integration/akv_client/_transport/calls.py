@@ -61,7 +61,7 @@ def make_call(
         values: For PUT and GET, one value per key.
         prefix: The prompt's keys before `keys`.
         anchor: The key whose card the call uses. It adds the flag ANCHORED.
-        flags: PREFIX_ONLY, TRAILING or NO_COPY.
+        flags: PREFIX_ONLY, TRAILING, NO_COPY or MEMORY_ONLY.
 
     Raises:
         TypeError: A key or buffer has an unsupported type.
@@ -80,12 +80,12 @@ def make_call(
     )
 
 
-def make_anchor_call(hashes: Sequence[Key], timeout: float, *, extend: bool) -> Call:
+def make_anchor_call(hashes: Sequence[Key], timeout: float, *, extend: bool, flags: int = 0) -> Call:
     """Make the call of `Client.anchor`: its key is the last hash, and the earlier hashes are its prefix."""
     anchor = hashes[0] if extend and hashes else None
     new_hashes = hashes[1:] if extend else hashes
     prefix = hashes[-wire.MAX_PREFIX_KEYS - 1 : -1]
-    return make_call(wire.ANCHOR, new_hashes[-1:], timeout, prefix=prefix, anchor=anchor)
+    return make_call(wire.ANCHOR, new_hashes[-1:], timeout, prefix=prefix, anchor=anchor, flags=flags)
 
 
 def to_exception(error: tuple[int, str]) -> ClientError:

@@ -60,6 +60,7 @@ class IoThread:
         transport: Accepts calls at any time, and fails them immediately while there is no session.
         first_attempt: Set once the first connection attempt has succeeded or failed.
         has_memory_tier: See `Client.has_memory_tier`.
+        version: The latest session's version of the protocol.
     """
 
     def __init__(self, config: ClientConfig) -> None:
@@ -69,6 +70,7 @@ class IoThread:
         self.transport = Transport(os.fsencode(self._location), config.timeout, config.unresponsive_timeout)
         self.first_attempt = threading.Event()
         self.has_memory_tier = False
+        self.version = 0
         self._regions: dict[Region, SharedFile] = {}
         self._socket: socket.socket | None = None
         self._borrowed = ExitStack()  # The socket and the arena, which must outlive their session.
@@ -168,6 +170,7 @@ class IoThread:
                 raise ProtocolError(f"invalid frame header: magic {magic!r}, body of {length} bytes")
             body = memoryview(self._receive(connection, length, fds, deadline))
             limits = handshake.receive(wire.Reply(opcode, status, count, request_id, body))
+        self.version = handshake.version
         self._attach(connection, limits, fds)
 
     def _open_first_socket(self) -> socket.socket:

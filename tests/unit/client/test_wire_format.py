@@ -44,6 +44,7 @@ COUNTERPARTS = {
     "NONCE_BYTES": "kNonceBytes",
     "_OLDEST_VERSION": "kOldestVersion",
     "_VERSION": "kVersion",
+    "BACKLOG_VERSION": "kBacklogVersion",
 }
 # The native code does not check these limits.
 PYTHON_ONLY = {"MAX_MODEL_NAME", "_MAX_FRAME"}

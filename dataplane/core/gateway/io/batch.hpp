@@ -14,6 +14,7 @@
 
 #include "arena/region.hpp"
 #include "base/clock.hpp"
+#include "gateway/io/bounce_pool.hpp"
 #include "gateway/protocol/heap_buffer.hpp"
 #include "kv/cipher.hpp"
 #include "kv/envelope.hpp"
@@ -24,6 +25,7 @@
 namespace akv::gateway {
 
 class CardChannel;
+struct Entry;
 class MemoryFill;
 class SplitBatch;
 class ValueCopy;
@@ -50,6 +52,8 @@ enum class Outcome : std::uint8_t {
   quarantined,    // a command of an earlier, finished request may still access the buffer
   memory_lost,    // the client's memory shrank, changed or stalled, or the heap is exhausted
   rate_limited,   // the namespace exceeded its write rate
+  backlog_full,   // the value entered the memory tier, but the backlog had no room for it
+  behind_gap,     // the value, or one before it, left the memory tier before it was written
 };
 
 // Identifies a namespace together with its secret and the number of key-space partitions (num_dbs).
@@ -67,6 +71,10 @@ struct Keyspace {
   std::function<bool(std::uint32_t bytes)> admit_copy{};
   // Adds a value that the gateway has copied to another card to the namespace's counters.
   std::function<void(std::uint64_t bytes)> count_copy{};
+  // Adds values that the backlog has written or lost to the namespace's counters.
+  std::function<void(std::span<const Entry> entries)> count_puts{};
+  // Returns false once a clear or a new secret has made the values under these keys unreachable.
+  std::function<bool()> is_current{};
 
   [[nodiscard]] bool encrypted() const noexcept { return cipher && cipher->encrypts(); }
 };
@@ -139,9 +147,10 @@ struct BatchEntry : Entry {
   GetStep get_step{GetStep::first};
   kv::Link link;  // PUT: set by the submitter; GET: from the envelope
   std::unique_ptr<Fragments> fragments;
-  // PUT: sent in place of `buffer` in an encrypted namespace. Held only while the entry is in flight.
-  std::shared_ptr<HeapBuffer> ciphertext;
-  // GET: receives the value for a local card. PUT: owns `buffer`, which is stored as it was read.
+  // PUT: sent in place of `buffer`, with the ciphertext or with a value from the memory tier. Held only while
+  // the entry is in flight.
+  BounceBuffer bounce;
+  // GET: receives the value for a local card. PUT: has the value, which is stored as it was read.
   std::shared_ptr<ValueCopy> copy;
   std::shared_ptr<MemoryFill> fill;                // receives the value for the memory tier
   std::shared_ptr<const memory::Value> in_memory;  // the source of a GET from the memory tier
@@ -175,6 +184,7 @@ struct Batch : std::enable_shared_from_this<Batch> {
   std::shared_ptr<const Keyspace> keyspace;
   std::uint64_t session_id{0};  // for fair scheduling; 0 for background work
   bool markers{false};          // a PUT of one-byte values, which is scheduled like a lookup
+  bool yields_to_reads{false};  // a PUT of the backlog, for which no client waits
   bool long_lookup{false};      // part of a lookup that needs many rounds; see TransferPause
   bool counts_as_read{false};   // an EXISTS that only refreshes the values on a software card
   std::vector<BatchEntry> entries;
@@ -215,7 +225,7 @@ struct Completions {
   void resolve(const EntryRef& target, Outcome outcome) {
     Batch& batch = *target.batch;
     target.entry().outcome = outcome;
-    target.entry().ciphertext.reset();
+    target.entry().bounce = {};
     --batch.unresolved;
     check_done(batch);
   }

@@ -7,6 +7,8 @@
 namespace akv::gateway {
 namespace {
 
+// Reads have priority over the backlog, which keeps this small share so that it cannot starve.
+constexpr std::uint64_t kReadsPerBacklogWrite = 8;
 // Fixed costs that the DrrScheduler charges per command, in bytes, in addition to the bytes transferred.
 constexpr std::size_t kCommandCost = 4096;
 constexpr std::size_t kExistCost = 256;
@@ -135,12 +137,13 @@ std::uint32_t min_commands(const Batch& batch, std::uint64_t lane_bytes, const L
   return 4;
 }
 
-// Returns true if prepare() failed only because the heap budget is currently too full for the ciphertext. An
+// Returns true if prepare() failed only because the heap budget is currently too full for a bounce buffer. An
 // entry whose plaintext is also on the heap must not wait, because such entries could fill the heap and
 // deadlock.
 bool can_wait_for_heap(const Command& command, Outcome outcome) noexcept {
-  const Entry& entry = command.entry();
-  return outcome == Outcome::memory_lost && command.keyspace().encrypted() && entry.region != nullptr &&
+  const BatchEntry& entry = command.entry();
+  const bool needs_bounce = entry.copy || (command.keyspace().encrypted() && entry.region != nullptr);
+  return outcome == Outcome::memory_lost && command.target.batch->op == Op::put && needs_bounce &&
          !entry.memory_lost() && entry.buffer.size() <= command.keyspace().heap->limit();
 }
 
@@ -273,11 +276,13 @@ CardChannel::Lane* CardChannel::next_lane(const card::IoQueue& queue, bool trans
   const std::uint32_t limit = context_.limits.card_commands;
   if (blocked_ != nullptr || inflight() >= limit) return nullptr;
   Lane* next = lookups_.scheduler.empty() ? nullptr : &lookups_;
-  if (transfers_paused || reads_.commands + writes_.commands >= limit - limit / kLookupShare) return next;
+  if (transfers_paused || inflight() - lookups_.commands >= limit - limit / kLookupShare) return next;
   const std::uint64_t window = card_window(context_.limits, queue.round_trip());
-  for (const auto& [lane, op] :
-       {std::pair(&reads_, card::IoOp::retrieve), std::pair(&writes_, card::IoOp::store)}) {
-    if (lane->scheduler.empty() || !queue.has_capacity(op)) continue;
+  const bool has_reads = reads_.commands != 0 || !reads_.scheduler.empty();
+  for (Lane* const lane : {&reads_, &writes_, &backlog_}) {
+    const card::IoOp op = lane == &reads_ ? card::IoOp::retrieve : card::IoOp::store;
+    const bool yields = lane == &backlog_ && has_reads && reads_since_backlog_ < kReadsPerBacklogWrite;
+    if (lane->scheduler.empty() || !queue.has_capacity(op) || yields) continue;
     const bool needs_more =
         lane->commands < min_commands(*lane->scheduler.current(), lane->bytes, context_.limits);
     const bool ready = lane->bytes < window || needs_more;
@@ -288,6 +293,7 @@ CardChannel::Lane* CardChannel::next_lane(const card::IoQueue& queue, bool trans
 
 CardChannel::Lane& CardChannel::lane_of(const Batch& batch) noexcept {
   if (batch.op == Op::exists || batch.markers) return lookups_;
+  if (batch.yields_to_reads) return backlog_;
   return batch.op == Op::get ? reads_ : writes_;
 }
 
@@ -331,6 +337,8 @@ void CardChannel::send(card::IoQueue& queue, Command& command) {
   }
   Lane& lane = lane_of(*command.target.batch);
   ++lane.commands;
+  if (&lane == &reads_) ++reads_since_backlog_;
+  if (&lane == &backlog_) reads_since_backlog_ = 0;
   lane.bytes += window_share(command, context_.limits);
   if (is_write(command))
     context_.write_counters.begin_write(context_.write_counters.hash(command.entry().key));
@@ -414,7 +422,7 @@ void CardChannel::fail_queued() {
     fail_unresolved(command->target.batch, Outcome::disconnected);
     recycle(*command);
   }
-  for (Lane* const lane : {&lookups_, &reads_, &writes_}) {
+  for (Lane* const lane : {&lookups_, &reads_, &writes_, &backlog_}) {
     while (!lane->scheduler.empty()) {
       fail_unresolved(lane->scheduler.current(), Outcome::disconnected);
       unschedule(*lane->scheduler.current());
@@ -431,7 +439,7 @@ Command& CardChannel::acquire() {
 
 void CardChannel::recycle(Command& command) noexcept {
   command.target = {};
-  command.ciphertext.reset();
+  command.bounce = {};
   free_commands_.push_back(&command);
 }
 

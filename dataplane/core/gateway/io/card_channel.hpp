@@ -80,10 +80,10 @@ class CardChannel {
   [[nodiscard]] Lane* next_lane(const card::IoQueue& queue, bool transfers_paused) noexcept;
   [[nodiscard]] Lane& lane_of(const Batch& batch) noexcept;
   [[nodiscard]] std::uint32_t inflight() const noexcept {
-    return lookups_.commands + reads_.commands + writes_.commands;
+    return lookups_.commands + reads_.commands + writes_.commands + backlog_.commands;
   }
   [[nodiscard]] bool transfers_waiting() const noexcept {
-    return !reads_.scheduler.empty() || !writes_.scheduler.empty();
+    return !reads_.scheduler.empty() || !writes_.scheduler.empty() || !backlog_.scheduler.empty();
   }
   void schedule(const std::shared_ptr<Batch>& batch) { lane_of(*batch).scheduler.add(batch); }
   void unschedule(Batch& batch) { lane_of(batch).scheduler.remove(batch); }
@@ -105,6 +105,8 @@ class CardChannel {
   Lane lookups_;
   Lane reads_;
   Lane writes_;
+  Lane backlog_;  // separate from writes_, so that no client's PUT waits while this lane yields
+  std::uint64_t reads_since_backlog_{0};
   std::vector<std::shared_ptr<Batch>> waiting_for_heap_;  // scheduled again at each poll
   std::vector<std::unique_ptr<PooledCommand>> pool_;
   std::vector<Command*> free_commands_;

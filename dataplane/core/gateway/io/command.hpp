@@ -41,9 +41,9 @@ class Command : public card::IoRequest {
   [[nodiscard]] BatchEntry& entry() const noexcept { return target.entry(); }
   [[nodiscard]] const Keyspace& keyspace() const noexcept { return *target.batch->keyspace; }
 
-  // Returns the whole value as it is stored: the ciphertext if allocated, and otherwise the entry's buffer.
+  // Returns the whole value as it is stored: the bounce buffer if any, and otherwise the entry's buffer.
   [[nodiscard]] std::span<std::byte> value() const noexcept {
-    return entry().ciphertext != nullptr ? entry().ciphertext->bytes() : entry().buffer;
+    return entry().bounce ? entry().bounce.bytes : entry().buffer;
   }
   // Returns the command's size in bytes for flow control. A PUT's check for a duplicate transfers only an
   // envelope, but checksums the whole value, so a quarter of the value's size is added. Otherwise hundreds of
@@ -74,7 +74,7 @@ class Command : public card::IoRequest {
   // in the gateway's memory, so that a client cannot change the envelope during verification.
   void set_payload(std::span<std::byte> payload) noexcept {
     envelope = {};
-    ciphertext = entry().ciphertext;
+    bounce = entry().bounce;
     vectors_ = {iovec{envelope.data(), envelope.size()}, iovec{payload.data(), payload.size()}};
     headroom = entry().headroom && payload.data() == entry().buffer.data() ? kv::kEnvelopeBytes : 0;
     data = std::span(vectors_).first(payload.empty() ? 1 : 2);
@@ -94,7 +94,7 @@ class Command : public card::IoRequest {
   std::uint16_t fragment{0};
   bool is_detached{false};
   kv::EnvelopeBytes envelope{};
-  std::shared_ptr<HeapBuffer> ciphertext;   // kept until the card releases the command
+  BounceBuffer bounce;                      // kept until the card releases the command
   std::optional<RunningChecksum> checksum;  // GET: covers the bytes that have arrived so far
 
  protected:

@@ -66,12 +66,11 @@ void DrrScheduler::remove(Batch& batch) {
 
 void DrrScheduler::charge(std::int64_t cost) {
   auto& flows = groups_.front().flows;
-  // Stay on a batch that is sending the fragments of an encrypted value. Ciphertext is kept until its last
+  // Stay on a batch that is sending fragments from a bounce buffer. The buffer is kept until its last
   // fragment is stored, so interleaving such values would fill the heap.
   const Batch& batch = *current();
-  const bool holds_ciphertext =
-      batch.op == Op::put && batch.keyspace->encrypted() && !batch.fragmented.empty();
-  if (flows.front().batches.size() > 1 && !holds_ciphertext && !batch.is_sub_batch())
+  const bool holds_buffer = !batch.fragmented.empty() && batch.entries[batch.fragmented.back()].bounce;
+  if (flows.front().batches.size() > 1 && !holds_buffer && !batch.is_sub_batch())
     rotate(flows.front().batches);
   charge_front(flows, batch.session_id == 0 ? cost * kBackgroundDivisor : cost);
   charge_front(groups_, cost);

@@ -15,12 +15,13 @@
 namespace akv::gateway {
 namespace {
 
-// Returns false if the namespace is encrypted and the heap is exhausted.
-bool allocate_ciphertext(const Command& command) {
+// Returns false if the entry needs a bounce buffer and the heap is exhausted.
+bool allocate_bounce(const Command& command) {
   BatchEntry& entry = command.entry();
-  if (!command.keyspace().encrypted() || entry.copy) return true;
-  entry.ciphertext = HeapBuffer::make(*command.keyspace().heap, entry.buffer.size());
-  return entry.ciphertext != nullptr;
+  if (entry.copy ? entry.copy->source() == nullptr : !command.keyspace().encrypted()) return true;
+  entry.bounce = entry.copy ? entry.copy->take_shared_buffer() : BounceBuffer();
+  if (!entry.bounce) entry.bounce = BounceBuffer::on_heap(*command.keyspace().heap, entry.buffer.size());
+  return static_cast<bool>(entry.bounce);
 }
 
 Outcome seal_failure(const Entry& entry) {
@@ -54,13 +55,19 @@ std::optional<kv::Envelope> first_envelope(const Command& command, std::uint16_t
                       .link = entry.link};
 }
 
-// Makes `command` a Store of `payload`. A card on this host may copy the payload from the client's memory,
-// unless that memory holds the plaintext of encrypted values.
+// Makes `command` a Store of `payload`. A card on this host may copy the payload from shared memory, unless
+// that memory holds the plaintext of encrypted values.
 void prepare_store(Command& command, std::span<std::byte> payload) {
   command.set_op(card::IoOp::store);
   command.set_payload(payload);
-  const arena::Region* const region = command.entry().region;
-  if (region != nullptr && !command.keyspace().encrypted()) command.shared = region->locate(payload);
+  const BatchEntry& entry = command.entry();
+  if (entry.bounce.location) {
+    command.fenced = true;  // No client can reuse this buffer.
+    command.shared = entry.bounce.location;
+    command.shared->offset += static_cast<std::uint64_t>(payload.data() - entry.bounce.bytes.data());
+  } else if (entry.region != nullptr && !command.keyspace().encrypted()) {
+    command.shared = entry.region->locate(payload);
+  }
 }
 
 void prepare_fragment(Command& command) {
@@ -79,6 +86,7 @@ void prepare_fragment(Command& command) {
 // Returns false if the client has truncated the file behind the buffer. Truncation removes the end of a file,
 // so touching the last byte tests the whole buffer.
 bool is_mapped(const Entry& entry) {
+  if (entry.region == nullptr) return true;
   const iovec last_byte{&entry.buffer.back(), 1};
   touch_pages(std::span(&last_byte, 1));
   return !entry.memory_lost();
@@ -88,17 +96,17 @@ bool describes_value(const Command& command, const kv::Envelope& stored) {
   BatchEntry& entry = command.entry();
   if (entry.copy) return true;  // A copy must not replace a value that a client has stored since the read.
   const auto& cipher = command.keyspace().cipher;
-  const bool same = stored.total_length == entry.buffer.size() && allocate_ciphertext(command) &&
+  const bool same = stored.total_length == entry.buffer.size() && allocate_bounce(command) &&
                     (!cipher || cipher->is_seal_of(stored.key, entry.key, entry.buffer, command.value())) &&
                     stored.value_crc == crc32c(command.value());
-  entry.ciphertext.reset();
+  entry.bounce = {};
   return same;
 }
 
 Outcome continue_with(Command& command, PutStep step) {
   command.entry().put_step = step;
   command.entry().fragments.reset();
-  command.entry().ciphertext.reset();
+  command.entry().bounce = {};
   command.target.batch->retries.push_back(command.target.index);
   return Outcome::pending;
 }
@@ -157,15 +165,15 @@ Outcome prepare_put(Command& command, std::uint32_t max_value_bytes) {
   if (entry.put_step == PutStep::compare) {
     command.set_op(card::IoOp::retrieve);
     command.set_payload({});
-  } else if (entry.copy && !entry.copy->is_intact()) {
-    return Outcome::invalid;
-  } else if (!allocate_ciphertext(command)) {
+  } else if (!allocate_bounce(command)) {
     return Outcome::memory_lost;
+  } else if (entry.copy && !entry.copy->read(command.value())) {
+    return Outcome::invalid;
   } else if (split->count() == 1) {
     prepare_store(command, command.value());
     if (entry.put_step == PutStep::store_if_new) command.store_options = nvme::kStoreOnlyIfKeyIsNew;
     // Seal an encrypted value here, instead of when the command is sent. If the entry fails in between,
-    // entry.ciphertext is reset, and value() then returns the client's buffer instead of the command's
+    // entry.bounce is reset, and value() then returns the client's buffer instead of the command's
     // payload.
     if (command.keyspace().encrypted()) {
       seal_put(command);

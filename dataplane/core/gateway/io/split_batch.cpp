@@ -56,6 +56,7 @@ void SplitBatch::submit_sub_batches() {
     sub_batch->op = batch_->op;
     sub_batch->keyspace = batch_->keyspace;
     sub_batch->session_id = batch_->session_id;
+    sub_batch->yields_to_reads = batch_->yields_to_reads;
     sub_batch->sharing_workers = workers_;
     for (std::size_t i = sub_batches_[next_].begin; i < sub_batches_[next_].end; ++i)
       sub_batch->entries.push_back(std::move(batch_->entries[i]));

@@ -32,7 +32,8 @@ bool PendingCopies::contains(std::uint64_t hash) const {
 
 bool PendingCopies::is_filling() const {
   const std::lock_guard lock(mutex_);
-  return heap_.used() >= heap_.limit() / 2 / 4 || hashes_.size() >= kMaxPendingCopies / 4;
+  return heap_.used() >= bounce_pool_.bytes() + heap_.limit() / 2 / 4 ||
+         hashes_.size() >= kMaxPendingCopies / 4;
 }
 
 void PendingCopies::count_request(Op op, int change) noexcept {
@@ -56,7 +57,8 @@ void ValueCopy::capture(const Keyspace& keyspace, const kv::Envelope& first,
   const std::uint32_t size = first.total_length;
   state_ = reserve(State::captured, [&] {
     const bool fits = pending_.heap_.used() + size <= pending_.heap_.limit() / 2;
-    return fits && keyspace.admit_copy(size) && allocate(keyspace, size);
+    if (fits && keyspace.admit_copy(size)) buffer_ = HeapBuffer::make(*keyspace.heap, size);
+    return buffer_ != nullptr;
   });
   if (state_ != State::captured) return;
   envelope_ = first;
@@ -68,17 +70,18 @@ void ValueCopy::leave_in_memory(const Keyspace& keyspace, std::uint32_t bytes) {
   state_ = reserve(State::in_memory, [&] { return keyspace.admit_copy(bytes); });
 }
 
-void ValueCopy::leave_in_memory() {
-  state_ = reserve(State::in_memory, [] { return true; });
+void ValueCopy::set_source(std::shared_ptr<const memory::Value> value) noexcept {
+  envelope_ = value->envelope;
+  source_ = std::move(value);
 }
 
-bool ValueCopy::load(const Keyspace& keyspace, const memory::Value& value) {
-  if (!allocate(keyspace, value.envelope.total_length)) return false;
-  populate(bytes());
-  if (!value.read(bytes())) return false;
-  envelope_ = value.envelope;
-  state_ = State::captured;
-  return true;
+BounceBuffer ValueCopy::take_shared_buffer() const {
+  return pending_.bounce_pool_.take(envelope_.total_length);
+}
+
+std::span<std::byte> ValueCopy::bytes() const noexcept {
+  return source_ != nullptr ? std::span<std::byte>(static_cast<std::byte*>(nullptr), envelope_.total_length)
+                            : buffer_->bytes();
 }
 
 ValueCopy::State ValueCopy::reserve(State reserved, const std::function<bool()>& admit) {
@@ -90,11 +93,6 @@ ValueCopy::State ValueCopy::reserve(State reserved, const std::function<bool()>&
   return reserved;
 }
 
-bool ValueCopy::allocate(const Keyspace& keyspace, std::uint32_t bytes) {
-  buffer_ = HeapBuffer::make(*keyspace.heap, bytes);
-  return buffer_ != nullptr;
-}
-
 void ValueCopy::release() {
   if (!is_pending()) return;
   buffer_.reset();
@@ -102,8 +100,8 @@ void ValueCopy::release() {
   pending_.hashes_.erase(hash_);
 }
 
-bool ValueCopy::is_intact() const {
-  return crc32c(bytes()) == envelope_.value_crc;
+bool ValueCopy::read(std::span<std::byte> sent) const {
+  return source_ != nullptr ? source_->read(sent) : crc32c(sent) == envelope_.value_crc;
 }
 
 bool ValueCopy::is_deleted() const noexcept {

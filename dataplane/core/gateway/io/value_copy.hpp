@@ -23,8 +23,8 @@ namespace akv::gateway {
 class PendingCopies {
  public:
   // Copies may use only the first half of `heap`, which leaves the second half to the clients' requests.
-  PendingCopies(const arena::Budget& heap, const WriteCounters& write_counters)
-      : heap_(heap), write_counters_(write_counters) {}
+  PendingCopies(arena::Budget& heap, const WriteCounters& write_counters)
+      : heap_(heap), write_counters_(write_counters), bounce_pool_(heap) {}
 
   // `hash` is the value's placement_hash().
   [[nodiscard]] bool contains(std::uint64_t hash) const;
@@ -41,6 +41,7 @@ class PendingCopies {
 
   const arena::Budget& heap_;
   const WriteCounters& write_counters_;
+  BouncePool bounce_pool_;
   std::atomic<std::uint64_t> next_sequence_{0};
   std::atomic<int> running_gets_{0};
   std::atomic<int> running_puts_{0};
@@ -56,7 +57,7 @@ class ValueCopy {
     shed,       // no bytes were captured, for lack of memory or because of the write rate limit
     duplicate,  // another copy of the value is pending
     captured,
-    in_memory,  // the value waits in the memory tier, until load()
+    in_memory,  // the value waits in the memory tier
   };
 
   // `hash` is the key's placement_hash(), and `target` is the serial of the card that gets the copy.
@@ -70,14 +71,14 @@ class ValueCopy {
   void capture(const Keyspace& keyspace, const kv::Envelope& first, std::span<const std::byte> value);
   // Like capture(), for a value of `bytes` that enters the memory tier, and therefore needs no heap yet.
   void leave_in_memory(const Keyspace& keyspace, std::uint32_t bytes);
-  // Like leave_in_memory(), for a value that has already been charged to the write rate limit.
-  void leave_in_memory();
-  // Changes from State::in_memory to State::captured. Returns false if `value` is damaged or the heap is
-  // full.
-  [[nodiscard]] bool load(const Keyspace& keyspace, const memory::Value& value);
-  // Verifies the checksum of the captured bytes. The check fails if the client wrote to its buffer during
-  // the GET.
-  [[nodiscard]] bool is_intact() const;
+  // Makes `value` of the memory tier the bytes to store. They are copied only when their command is sent.
+  void set_source(std::shared_ptr<const memory::Value> value) noexcept;
+  [[nodiscard]] const memory::Value* source() const noexcept { return source_.get(); }
+  // See BouncePool::take().
+  [[nodiscard]] BounceBuffer take_shared_buffer() const;
+  // Copies the source, if any, to `sent`, which otherwise has the captured bytes. Returns false if those fail
+  // their checksum, because the kernel took a page or the client wrote to its buffer during the GET.
+  [[nodiscard]] bool read(std::span<std::byte> sent) const;
   // True if a DELETE of the key has run since this object was created.
   [[nodiscard]] bool is_deleted() const noexcept;
 
@@ -88,14 +89,13 @@ class ValueCopy {
   [[nodiscard]] const std::string& target() const noexcept { return target_; }
   // Grows in the order in which the reads were submitted, which is the order of the prompt.
   [[nodiscard]] std::uint64_t sequence() const noexcept { return sequence_; }
-  // These two methods require State::captured.
+  // These two methods require State::captured or a source. With a source, bytes() has a size but no memory.
   [[nodiscard]] const kv::Envelope& envelope() const noexcept { return envelope_; }
-  [[nodiscard]] std::span<std::byte> bytes() const noexcept { return buffer_->bytes(); }
+  [[nodiscard]] std::span<std::byte> bytes() const noexcept;
 
  private:
   // Adds the value to the pending copies, and returns `reserved`, unless `admit` returns false.
   [[nodiscard]] State reserve(State reserved, const std::function<bool()>& admit);
-  [[nodiscard]] bool allocate(const Keyspace& keyspace, std::uint32_t bytes);
   void release();
 
   PendingCopies& pending_;
@@ -107,6 +107,7 @@ class ValueCopy {
   State state_{State::shed};
   kv::Envelope envelope_;
   std::shared_ptr<HeapBuffer> buffer_;
+  std::shared_ptr<const memory::Value> source_;
 };
 
 }  // namespace akv::gateway

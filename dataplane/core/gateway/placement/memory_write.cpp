@@ -9,7 +9,7 @@ MemoryWrite::MemoryWrite(Fanout& fanout, Request& request)
       request_(request),
       tier_(fanout.context().memory),
       may_change_values_(request.op == Op::remove || !request.has_immutable_values) {
-  if (tier_ == nullptr || request.stores_markers()) return;
+  if (tier_ == nullptr || request.stores_markers() || !request.copies.empty()) return;
   for (std::uint32_t i = 0; i < request.entries.size(); ++i) {
     if (request.entries[i].resolved()) continue;
     const kv::CardKey key = request.keyspace->keys.value_key(request.entries[i].key);
@@ -31,7 +31,7 @@ void MemoryWrite::add_to_round() {
   }
 }
 
-Task<> MemoryWrite::finish() {
+Task<> MemoryWrite::finish(bool counts_skipped) {
   // If no card was written, the values have not been copied yet.
   if (!may_change_values_ && !writes_.empty()) {
     add_to_round();
@@ -41,9 +41,16 @@ Task<> MemoryWrite::finish() {
     if (may_change_values_) tier_->invalidate(key, fill ? &fill->claim() : nullptr);
     const bool is_current = !may_change_values_ || request_.entries[index].outcome == Outcome::ok;
     if (!fill || !is_current) continue;
-    if (!fill->is_captured()) fanout_.context().counters.add(Counter::memory_fills_skipped);
+    if (!fill->is_captured() && counts_skipped) fanout_.context().counters.add(Counter::memory_fills_skipped);
     fill->publish(request_.link_at(request_.prefix.size() + index));
   }
+}
+
+std::size_t MemoryWrite::first_skipped() const noexcept {
+  for (const Write& write : writes_) {
+    if (!write.fill || !write.fill->is_captured()) return write.index;
+  }
+  return request_.entries.size();
 }
 
 }  // namespace akv::gateway

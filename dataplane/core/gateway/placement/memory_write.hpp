@@ -1,6 +1,7 @@
 // The effect of a PUT or DELETE on the memory tier (docs/internals/architecture.md).
 #pragma once
 
+#include <cstddef>
 #include <cstdint>
 #include <memory>
 #include <vector>
@@ -23,7 +24,9 @@ class MemoryWrite {
   // Adds a batch to the next round that copies the values of a PUT for the tier. Later calls add nothing.
   void add_to_round();
   // Adds the copied values to the tier. A value that can change is added only if a card has stored it.
-  Task<> finish();
+  Task<> finish(bool counts_skipped = true);
+  // After finish(), the index of the first entry that the tier had no memory for, or the number of entries.
+  [[nodiscard]] std::size_t first_skipped() const noexcept;
 
  private:
   struct Write {

@@ -92,12 +92,13 @@ std::vector<ReadCopier::Value> ReadCopier::take_batch(std::uint64_t max_bytes) {
   return values;
 }
 
-// Brings a value from the memory tier to the heap, where its bytes are contiguous and cannot be reclaimed.
+// Returns false if the value has left the memory tier.
 bool ReadCopier::load(const Value& value) const {
   if (value.copy->state() == ValueCopy::State::captured) return true;
   const auto in_memory =
       context_.memory->find(value.keyspace->keys.value_key(value.key), memory::Tier::Use::lookup);
-  return in_memory != nullptr && value.copy->load(*value.keyspace, *in_memory);
+  if (in_memory != nullptr) value.copy->set_source(in_memory);
+  return in_memory != nullptr;
 }
 
 // This coroutine need not await Fanout::released(), because the batch's entries own their buffers.

@@ -1,5 +1,5 @@
-// Stores values on the cards in the background: those that GETs have read from other servers
-// (docs/internals/architecture.md#placement), and those that PUTs gave only to the memory tier.
+// Stores the values that GETs have read from other servers on this server's cards, in the background
+// (docs/internals/architecture.md#placement).
 //
 // A value waits in the memory tier, or else on the heap. Its checksum is verified again before the write, so
 // a client that overwrites its buffer cannot cause a wrong block. Copies yield to the clients' requests, and

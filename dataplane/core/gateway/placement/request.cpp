@@ -49,6 +49,10 @@ FailureCounters failure_counters(const Entry& entry) noexcept {
       return {.put = Counter::lost_no_space};
     case Outcome::rate_limited:
       return {.put = Counter::lost_rate_limited};
+    case Outcome::backlog_full:
+      return {.put = Counter::lost_backlog_full};
+    case Outcome::behind_gap:
+      return {.put = Counter::lost_behind_gap};
     case Outcome::no_card:
       return {Counter::miss_no_card, Counter::lost_no_card};
     case Outcome::timeout:
@@ -141,6 +145,7 @@ BatchEntry& Request::add_entry_to(Batch& batch, std::uint32_t index) const {
   added.buffer = entry.buffer;
   added.region = entry.region;
   added.headroom = entry.headroom;
+  if (!copies.empty()) added.copy = copies[index];
   return added;
 }
 

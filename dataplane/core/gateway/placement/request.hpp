@@ -51,13 +51,14 @@ struct Request {
   std::uint32_t own_card_id{0};           // EXISTS: the card of `own_keys`, or 0 without local placement
   std::vector<std::size_t> own_keys;  // EXISTS: the indexes of the entries found in memory or on an own card
   std::optional<std::vector<std::size_t>>
-      memory_keys;  // EXISTS: those found in memory, if the reply lists them
+      memory_keys;  // if the reply lists them, the entries that EXISTS found in memory, or Backlog accepted
   // EXISTS: the reason for the first miss. An engine recomputes the prompt from that key on.
   wire::MissReason miss_reason{wire::MissReason::lookup_absent};
 
   // Owners of the entries' buffers.
   std::shared_ptr<HeapBuffer> inline_values;
   std::vector<std::shared_ptr<arena::Region>> regions;
+  std::vector<std::shared_ptr<ValueCopy>> copies;  // one per entry, if the values come from the backlog
 
   RequestSink* sink{nullptr};  // null once the session has closed
   Fanout* fanout{nullptr};     // owns the request; call its abort() to cancel the request
@@ -67,8 +68,8 @@ struct Request {
   [[nodiscard]] bool is_memory_only() const noexcept {
     return op == Op::put && (header.status & wire::kMemoryOnly) != 0;
   }
-  // True if the request counts in the metrics. The other requests only prepare or follow a PUT, and would
-  // distort the counts of blocks and hits.
+  // True if the request counts in the metrics. The other requests only prepare a PUT, and would distort the
+  // counts of blocks and hits. The backlog counts its values when it writes them.
   [[nodiscard]] bool counted() const noexcept {
     return !stores_markers() && !is_memory_only() && !(anchor && op == Op::exists);
   }

@@ -84,12 +84,17 @@ Task<> Router::run(Fanout& fanout, std::unique_ptr<Request> request) {
 }
 
 Task<> Router::serve(Fanout& fanout, Request& request) {
-  if (request.is_memory_only()) return serve_memory_put(fanout, request, read_copier_);
+  if (request.is_memory_only()) return backlog_.serve(fanout, request);
   if (request.op == Op::put) return serve_put(fanout, request, copier_, running_puts_);
   if (request.op == Op::get) return serve_get(fanout, request);
   if (request.op == Op::remove) return serve_delete(fanout, request);
-  if (request.anchor) return serve_anchored_exists(fanout, request, copier_);
+  if (request.anchor) return prepare_put(fanout, request);
   return serve_exists(fanout, request);
+}
+
+Task<> Router::prepare_put(Fanout& fanout, Request& request) {
+  co_await backlog_.wait_until_written(fanout, request);
+  co_await serve_anchored_exists(fanout, request, copier_);
 }
 
 // Queues a copy of the request's dialog off the draining cards. Lookups and reads also trigger the copy,

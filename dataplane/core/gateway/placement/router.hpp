@@ -4,9 +4,9 @@
 #include <memory>
 
 #include "base/task.hpp"
+#include "gateway/placement/backlog.hpp"
 #include "gateway/placement/fanout.hpp"
 #include "gateway/placement/prefix_copier.hpp"
-#include "gateway/placement/read_copier.hpp"
 #include "gateway/placement/recent_lookups.hpp"
 #include "gateway/placement/request.hpp"
 #include "gateway/placement/running_puts.hpp"
@@ -16,8 +16,8 @@ namespace akv::gateway {
 // Each worker has its own Router. Not thread-safe.
 class Router {
  public:
-  Router(const PlacementContext& context, PrefixCopier& copier, ReadCopier& read_copier)
-      : context_(context), copier_(copier), read_copier_(read_copier) {}
+  Router(const PlacementContext& context, PrefixCopier& copier, BacklogSpace& backlog_space)
+      : context_(context), copier_(copier), backlog_(context, backlog_space, copier, running_puts_) {}
 
   // Starts a coroutine that serves the request and reports to its sink, possibly before this call returns.
   // The request is destroyed after RequestSink::request_released().
@@ -33,14 +33,15 @@ class Router {
   void interpret_prefix(Request& request);
   Task<> run(Fanout& fanout, std::unique_ptr<Request> request);
   Task<> serve(Fanout& fanout, Request& request);
+  Task<> prepare_put(Fanout& fanout, Request& request);
   void evacuate_chain(const UsableCards& cards, const Request& request);
   void track_reads(const Fanout& fanout, const Request& request);
 
   const PlacementContext& context_;
   PrefixCopier& copier_;
-  ReadCopier& read_copier_;
   RecentLookups lookups_;
   RunningPuts running_puts_;
+  Backlog backlog_;
 };
 
 }  // namespace akv::gateway

@@ -5,7 +5,6 @@
 #include "base/task.hpp"
 #include "gateway/placement/fanout.hpp"
 #include "gateway/placement/prefix_copier.hpp"
-#include "gateway/placement/read_copier.hpp"
 #include "gateway/placement/request.hpp"
 #include "gateway/placement/running_puts.hpp"
 
@@ -18,10 +17,6 @@ namespace akv::gateway {
 // Also serves ANCHOR, which stores a one-byte marker for each key of its chain after the stored prefix. If an
 // ANCHOR has Request::anchor set, the chain is not looked up, and only its first key is treated as stored.
 Task<> serve_put(Fanout& fanout, Request& request, PrefixCopier& copier, RunningPuts& running_puts);
-
-// Gives the entries only to the memory tier, and leaves them pending, so that none is acknowledged. With
-// Request::anchor, `copier` later stores them on the anchor's card.
-Task<> serve_memory_put(Fanout& fanout, Request& request, ReadCopier& copier);
 
 // Reads each block from the memory tier, or else from the card that LocationHints suggests. Blocks without a
 // hint, and blocks whose read fails, are looked up on the cards not tried yet. Blocks from other servers are

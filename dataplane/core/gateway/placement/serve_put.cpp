@@ -188,6 +188,7 @@ class Put {
     const std::vector<kv::EngineKey>& prefix = request_.prefix;
     Batch& batch = fanout_.batch_for(placement.card, Op::put);
     batch.markers = request_.stores_markers();
+    batch.yields_to_reads = !request_.copies.empty();
     for (std::size_t position = placement.first_stored; position < prefix.size(); ++position) {
       BatchEntry& marker = batch.add(prefix[position], kPrefixTag);
       marker.buffer = marker_value();
@@ -290,26 +291,6 @@ Task<> serve_put(Fanout& fanout, Request& request, PrefixCopier& copier, Running
   }
   co_await memory.finish();
   if (!has_card) fanout.abort(Outcome::no_card);
-}
-
-Task<> serve_memory_put(Fanout& fanout, Request& request, ReadCopier& copier) {
-  // A value that can change might differ from the one on the card.
-  if (!request.uses_memory || !request.has_immutable_values) co_return;
-  MemoryWrite memory(fanout, request);
-  co_await memory.finish();
-  if (!request.anchor || fanout.cards().writable() == 0) co_return;
-
-  const PlacementContext& context = fanout.context();
-  const Slot target = co_await locate_anchor(fanout, *request.anchor);
-  for (std::size_t i = 0; i < request.entries.size(); ++i) {
-    const Entry& entry = request.entries[i];
-    if (entry.resolved()) continue;
-    const auto copy = std::make_shared<ValueCopy>(context.pending_copies, entry.key,
-                                                  fanout.hash_of(entry.key), fanout.cards().serial(target));
-    copy->leave_in_memory();
-    copier.add({request.keyspace, entry.key, request.link_at(request.prefix.size() + i), copy,
-                context.reactor.now()});
-  }
 }
 
 }  // namespace akv::gateway

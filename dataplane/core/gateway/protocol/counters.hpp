@@ -23,7 +23,7 @@ namespace akv::gateway {
   X(exists_keys) X(exists_present) X(exists_unanswered) X(lookup_timeouts)                                  \
   X(prefix_blocks_copied) X(prefix_copies_failed) X(deletes) X(deletes_failed)                              \
   X(lost_rate_limited) X(miss_authentication) X(drained_blocks) X(drain_failures) X(namespace_clears)       \
-  X(puts_duplicate) X(prefix_blocks_refreshed) X(bytes_copied)                                              \
+  X(puts_duplicate) X(prefix_blocks_refreshed) X(bytes_copied) X(lost_backlog_full) X(lost_behind_gap)      \
   X(memory_hits) X(memory_bytes_read) X(memory_fills_skipped) X(memory_bytes_reclaimed)                     \
   X(inline_entries) X(bad_buffers) X(late_releases)                                                         \
   X(regions_registered) X(regions_refused) X(regions_broken)                                                \

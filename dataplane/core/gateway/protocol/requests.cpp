@@ -26,8 +26,8 @@ void check_header(const wire::Header& header) {
   const bool put = header.is(wire::Opcode::put);
   const bool anchor = header.is(wire::Opcode::anchor);
   int flags = 0;
-  if (put || anchor) flags |= wire::kAnchored;
-  if (put) flags |= wire::kTrailing | wire::kMemoryOnly;
+  if (put || anchor) flags |= wire::kAnchored | wire::kMemoryOnly;
+  if (put) flags |= wire::kTrailing;
   if (header.is(wire::Opcode::get)) flags |= wire::kNoCopy;
   const bool valid =
       header.is(wire::Opcode::exists) ? header.status <= wire::kAnchored : (header.status & ~flags) == 0;

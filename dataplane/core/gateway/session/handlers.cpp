@@ -40,7 +40,7 @@ std::shared_ptr<const Keyspace> make_keyspace(std::string_view name, kv::Secret 
                                               std::string_view generation, std::uint32_t num_dbs,
                                               bool authenticate, const std::shared_ptr<Namespace>& space,
                                               std::shared_ptr<arena::Budget> heap,
-                                              NamespaceCounters& counters) {
+                                              NamespaceCounters& counters, std::function<bool()> is_current) {
   const bool encrypt = space->policy().encrypt;
   const std::uint8_t tag = kv::generation_tag(generation, secret, encrypt);
   secret = kv::generation_secret(secret, generation);
@@ -57,8 +57,10 @@ std::shared_ptr<const Keyspace> make_keyspace(std::string_view name, kv::Secret 
     return alive == nullptr || alive->admit_copy(bytes, monotonic_now());
   };
   const auto count_copy = [&counters](std::uint64_t bytes) { counters.count_copy(bytes); };
+  const auto count_puts = [&counters](std::span<const Entry> entries) { counters.count_puts(entries); };
   return std::make_shared<const Keyspace>(Keyspace{std::move(keys), id, kv::namespace_id(name), tag, cipher,
-                                                   std::move(heap), admit_copy, count_copy});
+                                                   std::move(heap), admit_copy, count_copy, count_puts,
+                                                   std::move(is_current)});
 }
 
 }  // namespace
@@ -230,6 +232,7 @@ void Session::grant_memory_tier(const wire::Hello& hello, wire::Welcome& welcome
   uses_memory_ = tier != nullptr && (has_immutable_values_ || !limits().shares_cards);
   if (!uses_memory_) return;
   reports_memory_keys_ = knows_tier;
+  reports_accepted_keys_ = welcome.version >= wire::kBacklogVersion;
   if (has_immutable_values_) welcome.features |= wire::kFeatureImmutableValues;
   tier->expect_values();
 }
@@ -290,6 +293,7 @@ void Session::handle_transfer(const Frame& frame, Op op) {
     }
   }
   if (op == Op::put) refuse_large_values(*request);
+  if (request->is_memory_only() && reports_accepted_keys_) request->memory_keys.emplace();
   const bool is_refill = request->is_memory_only() && (frame.header.status & wire::kAnchored) == 0;
   if (op == Op::put && !is_refill) limit_write_rate(*request);
   // A GET buffer can be far larger than any value, so the deadline assumes at most max_value bytes per entry.
@@ -335,7 +339,8 @@ void Session::handle_keys(const Frame& frame, Op op) {
     request->entries[i].key = keys[i];
   request->prefix.assign(keys.begin() + frame.header.count, keys.end());
   request->prompt_lookup = is_prompt_lookup(frame.header);
-  if (reports_memory_keys_ && frame.header.status != wire::kAnchored) request->memory_keys.emplace();
+  if (reports_memory_keys_ && op == Op::exists && frame.header.status != wire::kAnchored)
+    request->memory_keys.emplace();
   if (op == Op::exists && frame.header.status == wire::kPrefixOnly) matches_prefixes_ = true;
   start(std::move(request), 0);
 }
@@ -507,8 +512,15 @@ const std::shared_ptr<const Keyspace>& Session::keyspace() {
   generation_changes_ = changes;
   std::string generation = context_.shared.namespaces.generation(namespace_name_);
   if (!reusable || keyspace_generation_ != generation) {
+    auto is_current = [&shared = context_.shared, name = namespace_name_, generation, secret = secret_,
+                       is_authenticated = has_secret()] {
+      const auto secrets = shared.secrets.current();
+      const bool has_same_secret =
+          is_authenticated ? secrets->contains(name) && secrets->at(name) == secret : secrets->empty();
+      return has_same_secret && shared.namespaces.generation(name) == generation;
+    };
     keyspace_ = make_keyspace(namespace_name_, secret_, generation, num_dbs, has_secret(), namespace_,
-                              budgets_.inline_memory, *namespace_counters_);
+                              budgets_.inline_memory, *namespace_counters_, std::move(is_current));
     keyspace_dbs_ = num_dbs;
     keyspace_generation_ = std::move(generation);
   }
@@ -536,9 +548,10 @@ void Session::request_finished(Request& request) {
     context_.counters.add(Counter::regions_broken);
     return fail_stream("the file of region " + std::to_string(region->number()) + " was truncated");
   }
-  if (request.counted()) {
-    const auto duration = Clock::now() - request.received;
+  const auto duration = Clock::now() - request.received;
+  if (request.counted() || (request.is_memory_only() && !request.stores_markers()))
     context_.shared.latency.observe(request.op, duration);
+  if (request.counted()) {
     namespace_counters_->count(request, duration);
     if (request.op == Op::get) context_.shared.delivered_bytes.count(request, request.fanout->cards());
   }

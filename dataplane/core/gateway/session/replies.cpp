@@ -20,11 +20,19 @@ std::span<std::byte> append_frame(const wire::Header& header, std::size_t body_b
   return frame.subspan(wire::kHeaderBytes);
 }
 
+void set_bits(std::span<std::byte> bitmap, std::span<const std::size_t> indexes) noexcept {
+  for (const std::size_t i : indexes)
+    bitmap[i / 8] |= std::byte{1} << (i % 8);
+}
+
 void append_statuses(const Request& request, SendQueue& output) {
-  const std::size_t body_bytes = sizeof(wire::EntryStatus) * request.entries.size();
-  std::byte* cursor = append_reply(request.header, body_bytes, output).data();
+  const std::size_t table_bytes = sizeof(wire::EntryStatus) * request.entries.size();
+  const std::size_t bitmap_bytes = request.memory_keys ? (request.entries.size() + 7) / 8 : 0;
+  const auto body = append_reply(request.header, table_bytes + bitmap_bytes, output);
+  std::byte* cursor = body.data();
   for (const Entry& entry : request.entries)
     cursor = wire::store(cursor, status_of(request.op, entry));
+  if (request.memory_keys) set_bits(body.subspan(table_bytes), *request.memory_keys);
 }
 
 void append_get_result(const Request& request, SendQueue& output) {
@@ -47,11 +55,6 @@ void append_get_result(const Request& request, SendQueue& output) {
   for (const Entry& entry : request.entries)
     output.append_shared(inline_value(entry), request.inline_values);
   output.hold(request.inline_bytes());
-}
-
-void set_bits(std::span<std::byte> bitmap, std::span<const std::size_t> indexes) noexcept {
-  for (const std::size_t i : indexes)
-    bitmap[i / 8] |= std::byte{1} << (i % 8);
 }
 
 void append_exists_result(const Request& request, SendQueue& output) {

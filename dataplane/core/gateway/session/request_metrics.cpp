@@ -32,29 +32,29 @@ std::vector<LatencySnapshot> RequestLatency::snapshot() const {
 
 // Sums the request's entries locally and updates each atomic total once, because all workers share the
 // totals.
-void NamespaceCounters::Totals::add(const Request& request) noexcept {
+void NamespaceCounters::Totals::add(Op op, std::span<const Entry> added) noexcept {
   std::uint64_t ok_entries = 0;
   std::uint64_t ok_bytes = 0;
-  for (const Entry& entry : request.entries) {
+  for (const Entry& entry : added) {
     if (entry.outcome != Outcome::ok) continue;
     ++ok_entries;
-    ok_bytes += request.op == Op::get ? entry.value_length : entry.buffer.size();
+    ok_bytes += op == Op::get ? entry.value_length : entry.buffer.size();
   }
-  entries.fetch_add(request.entries.size(), std::memory_order_relaxed);
+  entries.fetch_add(added.size(), std::memory_order_relaxed);
   succeeded.fetch_add(ok_entries, std::memory_order_relaxed);
   bytes.fetch_add(ok_bytes, std::memory_order_relaxed);
 }
 
 void NamespaceCounters::count(const Request& request, std::chrono::nanoseconds duration) noexcept {
-  if (request.op == Op::get) get_.add(request);
+  if (request.op == Op::get) get_.add(request.op, request.entries);
   if (request.op == Op::get && std::ranges::count(request.entries, Outcome::ok, &Entry::outcome) > 0) {
     const auto microseconds = std::chrono::ceil<std::chrono::microseconds>(duration);
     reads_.fetch_add(1, std::memory_order_relaxed);
     read_us_.fetch_add(static_cast<std::uint64_t>(microseconds.count()), std::memory_order_relaxed);
   }
-  if (request.op == Op::put) put_.add(request);
+  if (request.op == Op::put) put_.add(request.op, request.entries);
   if (request.op != Op::exists) return;
-  exists_.add(request);
+  exists_.add(request.op, request.entries);
   if (request.prompt_lookup) {
     const auto hits =
         static_cast<std::uint64_t>(std::ranges::count(request.entries, Outcome::ok, &Entry::outcome));

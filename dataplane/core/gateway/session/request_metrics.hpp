@@ -8,6 +8,7 @@
 #include <cstdint>
 #include <map>
 #include <mutex>
+#include <span>
 #include <string>
 #include <vector>
 
@@ -55,6 +56,7 @@ class NamespaceCounters {
   void count_misses(wire::MissReason reason, std::uint64_t blocks) noexcept;
   [[nodiscard]] static bool is_engine_counter(std::uint32_t selector) noexcept;
   void count_for_engine(wire::EngineCounter counter, std::uint64_t amount) noexcept;
+  void count_puts(std::span<const Entry> entries) noexcept { put_.add(Op::put, entries); }
   void count_copy(std::uint64_t bytes) noexcept;
   [[nodiscard]] NamespaceSnapshot snapshot() const;
 
@@ -64,7 +66,7 @@ class NamespaceCounters {
     std::atomic<std::uint64_t> succeeded{0};
     std::atomic<std::uint64_t> bytes{0};
 
-    void add(const Request& request) noexcept;
+    void add(Op op, std::span<const Entry> added) noexcept;
   };
   Totals get_;
   Totals put_;

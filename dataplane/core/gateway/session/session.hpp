@@ -153,7 +153,8 @@ class Session final : private FdHandler, private RequestSink {
   bool matches_prefixes_{false};  // the client has sent an EXISTS with kPrefixOnly
   bool has_immutable_values_{false};
   bool uses_memory_{false};
-  bool reports_memory_keys_{false};
+  bool reports_memory_keys_{false};    // in the reply to EXISTS
+  bool reports_accepted_keys_{false};  // in the reply to a PUT with wire::kMemoryOnly
   kv::Secret secret_{};
   Budgets budgets_;
   std::shared_ptr<const Keyspace> keyspace_;

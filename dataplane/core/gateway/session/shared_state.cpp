@@ -80,6 +80,8 @@ Budgets SharedState::budgets_of(const std::string& name) {
 }
 
 std::vector<std::pair<std::string, std::uint64_t>> collect_stats(const SharedState& state) {
+  // A block is counted before it leaves the backlog, so with this order it is never missing from both.
+  const BacklogSpace::Usage backlog = state.backlog.usage();
   std::vector<std::pair<std::string, std::uint64_t>> stats;
   for (std::size_t i = 0; i < kCounterNames.size(); ++i) {
     std::uint64_t sum = 0;
@@ -88,7 +90,8 @@ std::vector<std::pair<std::string, std::uint64_t>> collect_stats(const SharedSta
     stats.emplace_back(kCounterNames[i], sum);
   }
   stats.emplace_back("sessions", state.sessions.load(std::memory_order_relaxed));
-  stats.emplace_back("prefix_copies_pending", state.prefix_copies.load(std::memory_order_relaxed));
+  stats.emplace_back("prefix_copies_pending",
+                     state.prefix_copies.load(std::memory_order_relaxed) + backlog.blocks);
   stats.emplace_back("arena_bytes", state.arena->used());
   stats.emplace_back("arena_limit_bytes", state.arena->limit());
   stats.emplace_back("inline_bytes", state.inline_memory->used());
@@ -98,6 +101,9 @@ std::vector<std::pair<std::string, std::uint64_t>> collect_stats(const SharedSta
   stats.emplace_back("memory_tier_bytes", tier != nullptr ? tier->used_bytes() : 0);
   stats.emplace_back("memory_tier_ready_bytes", tier != nullptr ? tier->ready_bytes() : 0);
   stats.emplace_back("memory_tier_limit_bytes", tier != nullptr ? tier->capacity() : 0);
+  stats.emplace_back("backlog_blocks", backlog.blocks);
+  stats.emplace_back("backlog_bytes", backlog.bytes);
+  stats.emplace_back("backlog_limit_bytes", tier != nullptr ? BacklogSpace::limit_bytes(*tier) : 0);
   return stats;
 }
 

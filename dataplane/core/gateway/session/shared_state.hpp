@@ -18,6 +18,7 @@
 #include "base/unique_fd.hpp"
 #include "gateway/io/value_copy.hpp"
 #include "gateway/io/write_counters.hpp"
+#include "gateway/placement/backlog_space.hpp"
 #include "gateway/placement/policy.hpp"
 #include "gateway/protocol/counters.hpp"
 #include "gateway/protocol/handshake.hpp"
@@ -103,6 +104,7 @@ struct SharedState : Budgets {
   IncompatibleClients incompatible_clients;
   std::vector<Counters> counters;             // per worker
   std::unique_ptr<memory::Tier> memory_tier;  // null without Limits::has_memory_tier
+  BacklogSpace backlog;
   RequestLatency latency;
   NamespaceMetrics namespace_metrics;
   DeliveredBytes delivered_bytes;
