@@ -8,9 +8,9 @@ import mmap
 import os
 import random
 import sys
+import time
 import unittest
 from collections.abc import Callable, Sequence
-from contextlib import closing
 from dataclasses import dataclass
 from itertools import product
 from unittest.mock import Mock, call, patch
@@ -19,7 +19,7 @@ import torch
 from akv_client.identity.checksum import checksum_tensors
 from akv_client.vllm.chunks.geometry import Slice, Span
 from akv_client.vllm.staging.broadcaster import Broadcaster
-from akv_client.vllm.staging.copier import Copier, Pages, pin, record_fence, view_pages
+from akv_client.vllm.staging.copier import Copier, Copy, Pages, PageView, pin, record_fence, view_pages
 from akv_client.vllm.staging.jobs import SKIPPED, Batch
 from torch.cuda import _gpu_trace
 
@@ -30,6 +30,7 @@ _CPU = torch.device("cpu")
 _TIMEOUT = 60
 _CUDA_STREAM_NON_BLOCKING = 1
 _RANDOM_COPIES = 10
+_DEPTH = 4
 _BUSY_MATRIX = 8192
 _IS_NULL_GPU = "NULL_GPU_COUNTERS" in os.environ
 _checks = unittest.TestCase()
@@ -76,13 +77,21 @@ def _stored_pages(layers: Sequence[Pages]) -> list[torch.Tensor]:
     return [_page(pages, block) for block in _CHOSEN for pages in by_size]
 
 
+def _copier(views: Sequence[PageView], scratch_bytes: int, *, to_device: bool) -> Copier:
+    return Copier({_SLICE: views}, views[0].rows.device, scratch_bytes, depth=_DEPTH, to_device=to_device)
+
+
+def _wait(copy: Copy) -> None:
+    deadline = time.monotonic() + _TIMEOUT
+    while not copy.done:
+        assert time.monotonic() < deadline, "a copy did not end"
+    copy.result()
+
+
 def _copy(layers: Sequence[Pages], host: memoryview, *, to_device: bool) -> None:
-    device = layers[0].tensor.device
-    with closing(
-        Copier({_SLICE: view_pages(layers, _BLOCKS)}, device, host.nbytes + 3, to_device=to_device)
-    ) as copier:
-        record_fence(device).result(_TIMEOUT)
-        copier.copy(_SLICE, _CHOSEN, host).result(_TIMEOUT)
+    copier = _copier(view_pages(layers, _BLOCKS), host.nbytes + 3, to_device=to_device)
+    record_fence(layers[0].tensor.device).result(_TIMEOUT)
+    _wait(copier.copy(_SLICE, _CHOSEN, [host]))
 
 
 def _check_layout(layers: Sequence[Pages], misalignment: int) -> None:
@@ -105,33 +114,31 @@ def _check_copies_in_a_row(*, to_device: bool) -> None:
     """Check one copier with changing groups, blocks and pieces, so that it reuses its tensors."""
     groups = {Slice(0): _separate(8, 64, 64), Slice(1): _separate(136)}
     views = {number: view_pages(layers, _BLOCKS) for number, layers in groups.items()}
-    with closing(Copier(views, _CPU, 3 * 136, to_device=to_device)) as copier:
-        for _, group, counts in product(range(3), groups, ([3], [1, 2], [2, 1], [1])):
-            blocks = torch.randperm(_BLOCKS)[: sum(counts)].tolist()
-            host = [_storage(count * 136) for count in counts]
-            pages = [_page(each, block) for block in blocks for each in groups[group]]
-            expected = torch.cat(host if to_device else pages)
-            copier.copy(group, blocks, [piece.numpy().data for piece in host]).result(_TIMEOUT)
-            assert torch.equal(torch.cat(pages if to_device else host), expected)
+    copier = Copier(views, _CPU, 3 * 136, depth=_DEPTH, to_device=to_device)
+    for _, group, counts in product(range(3), groups, ([3], [1, 2], [2, 1], [1])):
+        blocks = torch.randperm(_BLOCKS)[: sum(counts)].tolist()
+        host = [_storage(count * 136) for count in counts]
+        pages = [_page(each, block) for block in blocks for each in groups[group]]
+        expected = torch.cat(host if to_device else pages)
+        _wait(copier.copy(group, blocks, [piece.numpy().data for piece in host]))
+        assert torch.equal(torch.cat(pages if to_device else host), expected)
 
 
 def _check_calls_per_copy(*, to_device: bool) -> None:
     """Count the calls of PyTorch, each of which releases the GIL."""
-    views = {_SLICE: view_pages(_separate(64, 64), _BLOCKS)}
     host = [memoryview(bytearray(128)) for _ in _CHOSEN]
-    with closing(Copier(views, _CPU, 3 * 128, to_device=to_device)) as copier:
-        copier._run(_SLICE, _CHOSEN, host)
-        with torch.autograd.profiler.profile() as profile:
-            copier._run(_SLICE, [1, 2, 4], host)
+    copier = _copier(view_pages(_separate(64, 64), _BLOCKS), 3 * 128, to_device=to_device)
+    copier.copy(_SLICE, _CHOSEN, host)
+    with torch.autograd.profiler.profile() as profile:
+        copier.copy(_SLICE, [1, 2, 4], host)
     calls = [event.name for event in profile.function_events if not event.cpu_parent]
     assert 0 < len(calls) <= 4, calls
 
 
 def _check_cpu_copies_each_byte_once(*, to_device: bool) -> None:
-    views = {_SLICE: view_pages(_separate(64, 64), _BLOCKS)}
-    with closing(Copier(views, _CPU, 3 * 128, to_device=to_device)) as copier:
-        scratch = copier._scratch.zero_()
-        copier.copy(_SLICE, _CHOSEN, _storage(3 * 128).numpy().data).result(_TIMEOUT)
+    copier = _copier(view_pages(_separate(64, 64), _BLOCKS), 3 * 128, to_device=to_device)
+    scratch = copier._scratch.zero_()
+    _wait(copier.copy(_SLICE, _CHOSEN, [_storage(3 * 128).numpy().data]))
     assert not scratch.any(), "a CPU copied through the scratch tensor"
 
 
@@ -174,11 +181,23 @@ def _check_addresses_beyond_32_bits() -> None:
     assert torch.equal(torch.cat(_stored_pages(layers)), host)
 
 
-def _check_events_are_awaited() -> None:
-    """Check without the CUDA build that the fence and the copy each wait. See also `check_waits`."""
-    with patch("torch.cpu.Event") as event:
-        _copy(_separate(64), memoryview(bytearray(len(_CHOSEN) * 64)), to_device=False)
-    assert event().method_calls == [call.record(), call.synchronize()] * 2
+def _check_copies_end_with_their_events() -> None:
+    """Check without the CUDA build that copies are queued without a wait, and end in order."""
+    events = [Mock(**{"query.return_value": False}) for _ in range(_DEPTH + 1)]
+    host = [memoryview(bytearray(len(_CHOSEN) * 64))]
+    with patch("torch.cpu.Event", side_effect=events):
+        copier = _copier(view_pages(_separate(64), _BLOCKS), host[0].nbytes, to_device=False)
+        record_fence(_CPU).result(_TIMEOUT)
+    assert events[-1].method_calls == [call.record(), call.synchronize()]
+
+    first, failed = copier.copy(_SLICE, _CHOSEN, host), copier.copy(_SLICE, _CHOSEN, [host[0][:-1]])
+    assert [event.method_calls for event in events[:2]] == [[call.record()]] * 2
+    events[1].query.return_value = True
+    assert not first.done
+    assert not failed.done, "a copy overtook an earlier one"
+    events[0].query.return_value = True
+    _wait(first)
+    _checks.assertRaises(RuntimeError, _wait, failed)
 
 
 def check_cpu() -> None:
@@ -199,7 +218,7 @@ def check_cpu() -> None:
         _check_copies_in_a_row(to_device=True)
         _check_addresses_beyond_32_bits()
         assert checksum_tensors([weights]) == checksum
-    _check_events_are_awaited()
+    _check_copies_end_with_their_events()
     _checks.assertRaises(ValueError, view_pages, _separate(64), _BLOCKS + 1)
     assert not pin(memoryview(bytearray(8)), _CPU)
 
@@ -214,7 +233,7 @@ def check_cuda() -> None:
     torch.ones(1, device=device)  # The error of the failed `pin` must not fail the model's next kernel.
 
     with _checks.assertRaisesRegex(MemoryError, "--gpu-memory-utilization"):
-        Copier({}, device, 100 << 30, to_device=True)
+        Copier({}, device, 100 << 30, depth=_DEPTH, to_device=True)
 
     # A copy of these layers, or a temporary of their size, would not fit on the device.
     stride = 1 << 30
@@ -240,15 +259,13 @@ def _gpu_layers() -> tuple[list[Pages], memoryview]:
 def check_deterministic_mode() -> None:
     """Check that the mode costs no GPU memory, whether it is turned on before or after the copier's start."""
     layers, host = _gpu_layers()
-    device = layers[0].tensor.device
     for to_device, is_on_at_start in product((False, True), repeat=2):
         _set_deterministic(is_on_at_start)
-        views = {_SLICE: view_pages(layers, _BLOCKS)}
-        with closing(Copier(views, device, host.nbytes, to_device=to_device)) as copier:
-            _set_deterministic(True)
-            torch.cuda.reset_peak_memory_stats()
-            copier.copy(_SLICE, _CHOSEN, host).result(_TIMEOUT)
-            assert torch.cuda.max_memory_allocated() - torch.cuda.memory_allocated() < 0.01 * host.nbytes
+        copier = _copier(view_pages(layers, _BLOCKS), host.nbytes, to_device=to_device)
+        _set_deterministic(True)
+        torch.cuda.reset_peak_memory_stats()
+        _wait(copier.copy(_SLICE, _CHOSEN, [host]))
+        assert torch.cuda.max_memory_allocated() - torch.cuda.memory_allocated() < 0.01 * host.nbytes
     checksum_tensors([layers[0].tensor[:1001]])
 
 
@@ -266,7 +283,7 @@ def check_broadcast_memory() -> None:
 
 
 def check_waits() -> None:
-    """Check that a fence waits for the model's stream, and that a copy waits for its own stream."""
+    """Check that a fence waits for the model's stream, and that copies on their own stream wait for none."""
     streams: dict[int, int] = {}  # The stream on which each event was recorded.
     awaited: list[int] = []
     torch._C._activate_gpu_trace()
@@ -280,23 +297,25 @@ def check_waits() -> None:
     record_fence(device).result(_TIMEOUT)
     assert awaited == [model_stream.cuda_stream], "a fence did not wait for the model"
 
-    views = {_SLICE: view_pages(layers, _BLOCKS)}
+    _gpu_trace.register_callback_for_stream_synchronization(awaited.append)
     for to_device in (False, True):
-        with closing(Copier(views, device, host.nbytes, to_device=to_device)) as copier:
-            awaited.clear()
-            copier.copy(_SLICE, _CHOSEN, host).result(_TIMEOUT)
-            assert awaited == [copier._stream.cuda_stream], "a copy did not wait for its stream"
-            awaited.clear()
-            assert copier.copy(_SLICE, _CHOSEN, host[:-1]).exception(_TIMEOUT)
-            assert awaited == [copier._stream.cuda_stream], "a failed copy did not wait for its stream"
+        copier = _copier(view_pages(layers, _BLOCKS), host.nbytes, to_device=to_device)
+        awaited.clear()
+        streams.clear()
+        copies = [copier.copy(_SLICE, _CHOSEN, [memory]) for memory in (host, host, host[:-1])]
+        assert not awaited, "a copy waited for an earlier one"
+        assert list(streams.values()) == [copier._stream.cuda_stream] * 3, "a copy has no event of its own"
+        _wait(copies[0])
+        _wait(copies[1])
+        _checks.assertRaises(RuntimeError, _wait, copies[2])
 
 
 def check_private_streams() -> None:
     """Check that PyTorch hands out no copier's stream, and that the default stream does not delay one."""
     device = torch.device("cuda", 3)  # The current device is another one.
     layers = [Pages(torch.empty(_BLOCKS * 64, dtype=torch.uint8, device=device), 0, 64, 64)]
-    views = {_SLICE: view_pages(layers, _BLOCKS)}
-    streams = [Copier(views, device, 64, to_device=to_device)._stream for to_device in (False, True)]
+    views = view_pages(layers, _BLOCKS)
+    streams = [_copier(views, 64, to_device=to_device)._stream for to_device in (False, True)]
     lowest, highest = torch.cuda.Stream.priority_range()
     pools = product((0, device), range(highest, lowest + 1))
     pooled = [torch.cuda.Stream(*pool) for pool in pools for _ in range(100)]
@@ -316,7 +335,7 @@ def check_private_streams() -> None:
         patch("torch.version.hip", "7.0"),
         _checks.assertRaisesRegex(RuntimeError, "hipStreamCreateWithFlags"),
     ):
-        Copier(views, device, 64, to_device=True)
+        _copier(views, 64, to_device=True)
 
 
 def _move_to_gpu(layers: Sequence[Pages]) -> list[Pages]:
@@ -329,29 +348,31 @@ def _check_copies_against_a_twin(twin: Sequence[Pages], blocks: int, staging: me
     """Run random loads and stores on the GPU, and the same loads on the layers' `twin` in host memory."""
     layers = _move_to_gpu(twin)
     device = layers[0].tensor.device
-    views = {_SLICE: view_pages(layers, blocks)}
+    views = view_pages(layers, blocks)
     by_size = sorted(twin, key=lambda pages: pages.size)
     block_bytes = sum(pages.size for pages in twin)
     matrix = torch.randn(_BUSY_MATRIX, _BUSY_MATRIX, device=device)
     product_matrix = torch.empty_like(matrix)
     record_fence(device).result(_TIMEOUT)
-    with (
-        closing(Copier(views, device, staging.nbytes, to_device=True)) as loader,
-        closing(Copier(views, device, staging.nbytes, to_device=False)) as storer,
-    ):
-        for copier in [loader, storer] * _RANDOM_COPIES:
-            count = random.randint(1, min(blocks, staging.nbytes // block_bytes))
+    buffer_bytes = staging.nbytes // _DEPTH
+    loader, storer = (_copier(views, buffer_bytes, to_device=to_device) for to_device in (True, False))
+    for copier in [loader, storer] * _RANDOM_COPIES:
+        queued = []
+        for start in range(0, staging.nbytes, buffer_bytes):
+            count = random.randint(1, min(blocks, buffer_bytes // block_bytes))
             chosen = random.sample(range(blocks), count)
-            memory = staging[: count * block_bytes]
+            memory = staging[start : start + count * block_bytes]
             host = torch.frombuffer(memory, dtype=torch.uint8)
             host.copy_(_storage(len(host)))
             pages = [_page(each, block) for block in chosen for each in by_size]
             if copier is loader:
                 torch._foreach_copy_(pages, host.split([len(page) for page in pages]))
-            torch.mm(matrix, matrix, out=product_matrix)  # Keeps the model's stream busy for milliseconds.
             cut = random.randint(1, count) * block_bytes
-            pieces = [piece for piece in (memory[:cut], memory[cut:]) if piece]
-            copier.copy(_SLICE, chosen, pieces).result(_TIMEOUT)
+            queued.append((chosen, [piece for piece in (memory[:cut], memory[cut:]) if piece], host, pages))
+        torch.mm(matrix, matrix, out=product_matrix)  # Keeps the model's stream busy for milliseconds.
+        for copy in [copier.copy(_SLICE, chosen, pieces) for chosen, pieces, _, _ in queued]:
+            _wait(copy)
+        for _, _, host, pages in queued if copier is storer else ():
             assert _IS_NULL_GPU or torch.equal(host, torch.cat(pages)), "a store has the wrong bytes"
     for on_gpu, expected in zip(layers, twin, strict=True):
         assert torch.equal(on_gpu.tensor.cpu(), expected.tensor) or _IS_NULL_GPU, "a load has the wrong bytes"
@@ -359,7 +380,7 @@ def _check_copies_against_a_twin(twin: Sequence[Pages], blocks: int, staging: me
 
 def check_busy_gpu() -> None:
     """Check the copied bytes on a real GPU, in every layout and with the pages and batches of Llama-8B."""
-    staging = memoryview(mmap.mmap(-1, 32 << 20))
+    staging = memoryview(mmap.mmap(-1, _DEPTH * 32 << 20))
     assert pin(staging, torch.device("cuda", 0))
     blocks, page_bytes = 64, 64 << 10
     for is_deterministic in (False, True):

@@ -78,7 +78,7 @@ def report_loads_before_they_end() -> None:
 
     def copy_in_the_background(copy: Callable[..., Any], copier: EmulatedCopier, *args: object) -> Any:
         result = copy(copier, *args)
-        if not copier._to_device:
+        if not copier.to_device:
             return result
         done: Future[None] = Future()
         done.set_result(None)
@@ -119,7 +119,7 @@ def flip_a_loaded_bit() -> None:
     def flip_and_run(
         copier: EmulatedCopier, kv_slice: Slice, blocks: Sequence[int], host: list[memoryview]
     ) -> None:
-        host[-1][-1] ^= copier._to_device
+        host[-1][-1] ^= copier.to_device
         run(copier, kv_slice, blocks, host)
 
     patch.object(EmulatedCopier, "_run", flip_and_run).start()

@@ -11,6 +11,7 @@ from unittest.mock import patch
 
 from akv_client.compat.hooks import wrap
 from akv_client.transfer.tasks import next_poll
+from akv_client.vllm.staging.host_buffers import Buffers
 from akv_client.vllm.staging.jobs import Batch, Job
 from akv_client.vllm.staging.load_pipeline import Load, LoadPipeline
 from akv_client.vllm.stores import Stores
@@ -62,21 +63,27 @@ def announce_few_chunks() -> None:
 
 
 def fail_last_batch_last() -> None:
-    """Let the last batch of an engine's only load miss, after the ranks have copied all other batches."""
+    """Let the last batch of an engine's only load fail, after the ranks have copied all other batches."""
+    batches: list[Batch] = []
     finished: list[Batch] = []
 
-    async def run_batch(
-        run: Callable[..., Any], pipeline: LoadPipeline, load: Load, batch: Batch, buffer: memoryview
-    ) -> None:
-        *earlier, last = load.readers
-        if batch is last:
-            while len(finished) < len(earlier):
-                await next_poll()
-            load.job.hashes = [each[::-1] for each in load.job.hashes]
-        await run(pipeline, load, batch, buffer)
-        finished.append(batch)
+    def start(original: Callable[..., Load], *arguments: object) -> Load:
+        load = original(*arguments)
+        batches[:] = load.readers
+        return load
 
-    wrap(LoadPipeline, "_run_batch", run_batch)
+    async def copy(original: Callable[..., Any], buffers: Buffers, batch: Batch, *arguments: object) -> bool:
+        if batches and (batch.kv_slice, batch.chunks) == (batches[-1].kv_slice, batches[-1].chunks):
+            while len(finished) < len(batches) - 1:
+                await next_poll()
+            batches.clear()
+            return False
+        is_copied = await original(buffers, batch, *arguments)
+        finished.append(batch)
+        return bool(is_copied)
+
+    wrap(LoadPipeline, "start", start)
+    wrap(Buffers, "copy", copy)
 
 
 def spread_over_two_nodes(second_socket: str) -> None:

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from akv_client.connector_options import ConnectorOptions
-from akv_client.transfer.card_queue import TRICKLE_TOKENS_PER_SECOND, Batch, CardQueue, Direction, Transfer
+from akv_client.transfer.card_queue import TRICKLE_TOKENS_PER_SECOND, CardQueue, Direction, Transfer, Turn
 
 BLOCK_TOKENS = 16
 IO_TIMEOUT = ConnectorOptions().io_timeout
@@ -18,7 +18,7 @@ IO_TIMEOUT = ConnectorOptions().io_timeout
 @dataclass(eq=False)
 class _Request:
     connector: Connector
-    batch: Batch
+    batch: Turn
     moved: int = 0
     answered: bool = False
 
@@ -54,7 +54,7 @@ class Link:
             action()
         self.now = end
 
-    def send(self, connector: Connector, batch: Batch) -> None:
+    def send(self, connector: Connector, batch: Turn) -> None:
         request = _Request(connector, batch)
         self.after(self.latency, lambda: self._enqueue(request))
         self.after(IO_TIMEOUT, lambda: self._answer(request))
@@ -114,7 +114,7 @@ class Connector:
         self._advance()
         return transfer
 
-    def receive(self, batch: Batch, moved: int) -> None:
+    def receive(self, batch: Turn, moved: int) -> None:
         now = self._link.now
         if now < self.paused_until:
             self._link.after(self.paused_until - now, lambda: self.receive(batch, moved))

@@ -9,7 +9,6 @@ import os
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
 from unittest.mock import Mock
 
 import torch
@@ -41,9 +40,10 @@ def check(team_size: int) -> None:
 
     views = {Slice(0): view_pages([Pages(cache, 0, _BYTES, _BYTES)], 1)}
     for to_device in (False, True):
-        with closing(Copier(views, cache.device, _BYTES, to_device=to_device)) as copier:
-            copier.copy(Slice(0), [0], memoryview(bytearray(_BYTES))).result(_TIMEOUT)
-            assert _native_threads() <= known, "a copier has a team"
+        copier = Copier(views, cache.device, _BYTES, depth=1, to_device=to_device)
+        with ThreadPoolExecutor(1) as loop:
+            loop.submit(copier.copy, Slice(0), [0], [memoryview(bytearray(_BYTES))]).result(_TIMEOUT).result()
+            assert _native_threads() <= known, "a thread that copies has a team"
 
     threads = run_in_background(lambda: _checksum_and_list_threads(cache)).result(_TIMEOUT)
     assert threads <= known, "a background thread has a team"

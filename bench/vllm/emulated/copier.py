@@ -5,13 +5,13 @@ from __future__ import annotations
 import random
 import time
 from collections.abc import Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 
 import torch
 from akv_client.identity.background import run_in_background
 from akv_client.vllm.chunks.geometry import Slice
 from akv_client.vllm.staging.copier import Copier, PageView
 from akv_client.vllm.staging.host_buffers import Fence
-from typing_extensions import override
 
 from bench.vllm.emulated.device import Device
 
@@ -34,8 +34,11 @@ def record_fence(_device: torch.device) -> Fence:
     return run_in_background(wait)
 
 
-class EmulatedCopier(Copier):
-    """A copier with the bandwidth of the emulated GPU. Half of the copies start after a random delay."""
+class EmulatedCopier:
+    """A copier with the bandwidth of the emulated GPU. Half of the copies start after a random delay.
+
+    A thread stands in for the GPU's stream, because the real copier does not wait for that stream either.
+    """
 
     def __init__(
         self,
@@ -43,17 +46,24 @@ class EmulatedCopier(Copier):
         device: torch.device,
         scratch_bytes: int,
         *,
+        depth: int,
         to_device: bool,
     ) -> None:
-        super().__init__(views, device, scratch_bytes, to_device=to_device)
+        self.to_device = to_device
+        self._copier = Copier(views, device, scratch_bytes, depth=depth, to_device=to_device)
+        self._stream = ThreadPoolExecutor(1)
         self.gpu = Device.current.gpu
         self._random = random.Random(f"{self.gpu.seed}/{Device.current.rank}/{to_device}")
 
-    @override
+    def copy(self, kv_slice: Slice, blocks: Sequence[int], host: list[memoryview]) -> Future[None]:
+        return self._stream.submit(self._run, kv_slice, blocks, host)
+
     def _run(self, kv_slice: Slice, blocks: Sequence[int], host: list[memoryview]) -> None:
         if self.gpu.checks:
             time.sleep(
                 self._random.choice([0, self._random.randint(0, self.gpu.copy_delay)]) * _SECONDS_PER_POLL
             )
-            super()._run(kv_slice, blocks, host)
+            copy = self._copier.copy(kv_slice, blocks, host)
+            assert copy.done
+            copy.result()
         time.sleep(sum(map(len, host)) / self.gpu.copy_bytes_per_second)

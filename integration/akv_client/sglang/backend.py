@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import math
 import threading
 import time
 from collections.abc import Callable, Hashable, Iterator, Sequence
@@ -46,8 +45,7 @@ from akv_client.sglang.verification import VerificationReporter
 from akv_client.sglang.weights import weight_tagger
 from akv_client.transfer.block_store import BlockStore
 from akv_client.transfer.card_queue import Direction, Outcome
-from akv_client.transfer.gateway import Block, Gateway, Reply, block_size
-from akv_client.transfer.memory_tier import keep_in_memory
+from akv_client.transfer.gateway import Block, Reply, block_size
 from akv_client.transfer.parts import Part
 from akv_client.usage.meter import Meter
 from akv_client.values import MEMORY_CARD, LoadMiss
@@ -101,8 +99,7 @@ class _ThreadState(threading.local):
         planned_pools: The pools that the `PlannedLoad` of `prefetch` covers.
         will_store: SGLang will store the pages of `planned_pools` after the prefill.
         on_local_prefix: Called when a pool's part of a local prefix of `prefetch` has arrived.
-        found_gap: The thread has stored pages of a prompt whose earlier pages are not all on the card.
-        bypasses_cards: The thread's stores go only to the memory tier.
+        found_gap: The thread has stored pages of a prompt whose earlier pages are not all on this server.
     """
 
     card = 0
@@ -114,7 +111,6 @@ class _ThreadState(threading.local):
     will_store = False
     on_local_prefix: Callable[[], None] | None = None
     found_gap = False
-    bypasses_cards = False
 
 
 class AkvStorage(hicache.HiCacheStorage):
@@ -164,7 +160,6 @@ class AkvStorage(hicache.HiCacheStorage):
         self._fingerprint = fingerprint(self._model)
         self._announcing = threading.Lock()
         self._store = BlockStore(self._options, int(self._options.staging_bytes))
-        self._gateway = Gateway(self._store.client, self._store.stats, self._options.io_timeout)
         weight_tagger.options.put(self._options)
         self._metrics = MetricsExporter(self._store)
         self.prefetcher = Prefetcher(self._store, self._count_miss)
@@ -345,7 +340,7 @@ class AkvStorage(hicache.HiCacheStorage):
         return self._transfer_all("load", transfers, ())
 
     def batch_set_v2(self, transfers: list[PoolTransfer], extra_info: Any = None) -> dict[str, list[bool]]:
-        """Store pages from the host pools, and block until the pages are on the card or the store is aborted.
+        """Store pages from the host pools, and block until the gateway has them or the store is aborted.
 
         A decode server stores nothing, because it cannot identify the prefill server's weights.
 
@@ -355,8 +350,7 @@ class AkvStorage(hicache.HiCacheStorage):
                 needed to keep the prompt on one card.
 
         Returns:
-            By pool, True for each page that is on the card. Within a transfer, all pages after a failure are
-            False. The gateway's memory tier also gets those pages.
+            By pool, True for each stored page. Within a transfer, all pages after a failure are False.
         """
         if self.is_decode_server:
             if not self._warned_about_decode:
@@ -384,19 +378,6 @@ class AkvStorage(hicache.HiCacheStorage):
     def is_decode_server(self) -> bool:
         """True while this is a disaggregated decode server, which cannot recompute a hit."""
         return bool(runtime_context.get_disagg().disaggregation_mode == "decode")
-
-    @property
-    def has_memory_tier(self) -> bool:
-        return self._store.client.has_memory_tier
-
-    @contextmanager
-    def bypassing_cards(self) -> Iterator[None]:
-        """Give this thread's stores only to the memory tier. They count as dropped."""
-        self._thread.bypasses_cards = True
-        try:
-            yield
-        finally:
-            self._thread.bypasses_cards = False
 
     @contextmanager
     def looking_up(self, handle: Hashable) -> Iterator[None]:
@@ -515,7 +496,7 @@ class AkvStorage(hicache.HiCacheStorage):
     def _transfer_all(
         self, direction: Direction, transfers: list[PoolTransfer], prefix: Sequence[str]
     ) -> dict[str, list[bool]]:
-        deadline = -math.inf if self._thread.bypasses_cards else time.monotonic() + _MAX_CALL_SECONDS
+        deadline = time.monotonic() + _MAX_CALL_SECONDS
         results: dict[str, list[bool]] = {}
         for transfer in transfers:
             flags = results.setdefault(transfer.name, [])
@@ -528,8 +509,6 @@ class AkvStorage(hicache.HiCacheStorage):
                 self._store.stats.record(f"{direction}_failed_blocks", missed)
             elif direction == "store":
                 self._store.stats.record("store_dropped_blocks", missed)
-            if direction == "store" and missed and self.has_memory_tier:
-                self._keep_in_memory(transfer, prefix, done)
         self._metrics.export()
         return results
 
@@ -559,18 +538,6 @@ class AkvStorage(hicache.HiCacheStorage):
             if done in prefix_ends and self._thread.on_local_prefix:
                 self._thread.on_local_prefix()
         return done, Outcome.COMPLETE
-
-    def _keep_in_memory(self, transfer: PoolTransfer, prefix: Sequence[str], start: int) -> None:
-        """Give the memory tier the pages of a store from index `start` on, which the card did not take."""
-        deadline = time.monotonic() + self._options.io_timeout
-        hashes, positions = self._locate_keys(transfer, prefix)
-        slots = transfer.host_indices.reshape(len(positions), self._pools[transfer.name].page_size)
-        batch_pages = self._batch_pages(transfer.name)
-        for first in range(start, len(positions), batch_pages):
-            if not hashes or time.monotonic() > deadline:
-                return
-            batch = slice(first, first + batch_pages)
-            self._move_batch("store", self._keep_batch, transfer, hashes, positions[batch], slots[batch])
 
     def _locate_keys(self, transfer: PoolTransfer, prefix: Sequence[str]) -> tuple[list[bytes], list[int]]:
         """Return the `_hashes` of a prompt up to a transfer's end, and the positions of its keys in them."""
@@ -640,14 +607,6 @@ class AkvStorage(hicache.HiCacheStorage):
         if result.behind_gap and transfer.hit_policy == PoolHitPolicy.ALL_PAGES:
             self._thread.found_gap = True
         return sum(position < result.end for position in wanted), result.outcome
-
-    def _keep_batch(
-        self, transfer: PoolTransfer, hashes: list[bytes], wanted: list[int], values: list[Block]
-    ) -> tuple[int, Outcome]:
-        if self._store.available and any(map(block_size, values)):
-            for name, part in self._parts(transfer, wanted, values).items():
-                self._store.run(keep_in_memory(self._gateway, hashes, name, part, wanted, write_later=True))
-        return 0, Outcome.SHED
 
     def _parts(self, transfer: PoolTransfer, wanted: list[int], values: list[Block]) -> dict[bytes, Part]:
         names = self._pools[transfer.name].parts

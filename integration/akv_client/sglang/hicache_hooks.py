@@ -11,10 +11,9 @@ from __future__ import annotations
 import logging
 import threading
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
-from copy import copy
 from functools import cache
 from queue import Empty
 from typing import Any
@@ -27,7 +26,7 @@ from sglang.srt.managers.io_struct import (
     ClearHiCacheReqOutput,
 )
 from sglang.srt.mem_cache.base_prefix_cache import CacheRequestOutcome
-from sglang.srt.mem_cache.hicache_storage import STORAGE_BATCH_SIZE, PoolName
+from sglang.srt.mem_cache.hicache_storage import PoolName
 from torch import distributed
 
 from akv_client.compat.builds import require_interfaces
@@ -459,26 +458,9 @@ def _will_store_hit(controller: Any, operation: Any) -> bool:
     return bool(has_new_pages and stores_at_once and controller.host_memory_mode == "cache")
 
 
-def _later_batches(operation: Any, page_size: int) -> Iterator[Any]:
-    """Yield a store for each batch of KV pages that SGLang skipped because an earlier batch had failed."""
-    failed_start = operation.completed_tokens // page_size
-    for start in range(failed_start + STORAGE_BATCH_SIZE, len(operation.hash_value), STORAGE_BATCH_SIZE):
-        end = start + STORAGE_BATCH_SIZE
-        batch = copy(operation)
-        batch.hash_value = operation.hash_value[start:end]
-        batch.host_indices = operation.host_indices[start * page_size : end * page_size]
-        batch.prefix_keys = [*(operation.prefix_keys or ()), *operation.hash_value[:start]]
-        batch.pool_transfers = None
-        yield batch
-
-
 def _store_node(store: Callable[..., None], controller: Any, operation: Any) -> None:
     store(controller, operation)
     backend = _backend(controller)
-    if backend and backend.has_memory_tier:
-        with backend.bypassing_cards():
-            for batch in _later_batches(operation, controller.page_size):
-                store(controller, batch)
     # In `buffer_only` mode, the host pool does not keep the earlier pages, so they cannot be stored again.
     if backend and backend.take_gap() and controller.host_memory_mode == "cache":
         one_page_short = (len(operation.hash_value) - 1) * controller.page_size

@@ -18,7 +18,7 @@ from akv_client.transfer.dialogs import Dialogs
 from akv_client.transfer.gateway import Block, Gateway, Reply, block_size
 from akv_client.transfer.parts import Part
 from akv_client.transfer.rate import Rate
-from akv_client.transfer.runner import TransferRunner
+from akv_client.transfer.runner import Piece, TransferRunner
 from akv_client.transfer.stats import Stats
 from akv_client.transfer.tasks import Task, TaskLoop, completion, next_poll
 from akv_client.transfer.writer import StoreResult, Writer
@@ -47,6 +47,9 @@ class BlockStore:
         options: The gateway's address and the timeouts.
         arena_bytes: Gateway memory for staging buffers that are not registered with `client`.
 
+    Attributes:
+        runner: The cards' queues, for the tasks that give their loads buffers only on demand.
+
     Raises:
         OSError: The secret file cannot be read.
         ValueError: The namespace or the secret is invalid.
@@ -58,9 +61,9 @@ class BlockStore:
         self.stats = Stats()
         self._gateway = Gateway(self.client, self.stats, options.io_timeout)
         self._loop = TaskLoop(self.client)
-        self._runner = TransferRunner(self._gateway, self._loop)
+        self.runner = TransferRunner(self._gateway, self._loop)
         self._dialogs = Dialogs(self._gateway)
-        self._writer = Writer(self._gateway, self._runner, self._dialogs)
+        self._writer = Writer(self._gateway, self.runner, self._dialogs)
         self._closed = False
 
     def submit(self, task: Task[_T]) -> Future[_T]:
@@ -132,14 +135,24 @@ class BlockStore:
             The number of leading keys that arrived and filled their buffer exactly. The other buffers have
             undefined contents, and must not be reused while `is_busy`.
         """
+        piece = self.plan_read(keys, buffers, keep_copy=keep_copy)
+        self.runner.move(transfer, piece)
+        return await self.finish_read(transfer, piece)
+
+    def plan_read(self, keys: Sequence[bytes], buffers: Sequence[Block], *, keep_copy: bool) -> Piece:
+        """Return a piece for `runner`, without any I/O. The arguments are those of `load`."""
 
         def submit(batch: slice, timeout: float) -> Request[list[GetResult]]:
             return self.client.submit_get(keys[batch], buffers[batch], keep_copy=keep_copy, timeout=timeout)
 
-        arrived = await completion(self._runner.move(transfer, buffers, submit))
+        return Piece(buffers, submit)
+
+    async def finish_read(self, transfer: Transfer, piece: Piece) -> int:
+        """Wait for a piece that `runner` has, and return the result of `load`."""
+        arrived = await completion(piece.result)
         count = sum(takewhile(bool, arrived))
-        behind_gap = compress(buffers[count:], arrived[count:])
-        self.stats.record("load_unused_bytes", sum(map(block_size, behind_gap)))
+        behind_gap = compress(piece.sizes[count:], arrived[count:])
+        self.stats.record("load_unused_bytes", sum(behind_gap))
         if transfer.outcome is Outcome.FAILED:
             self._dialogs.forget()
         return count
@@ -154,26 +167,26 @@ class BlockStore:
         """Cancel a load without blocking. Reads that are in flight complete within `io_timeout`."""
 
         async def task() -> None:
-            self._runner.cancel(transfer)
+            self.runner.cancel(transfer)
 
         self.submit(task())
 
     def load_rates(self) -> dict[int, Rate]:
         """Return the read rates of the cards that have been saturated, by id."""
-        return self._runner.load_rates()
+        return self.runner.load_rates()
 
     # Stores
 
     async def store_parts(
         self, hashes: Sequence[bytes], parts: Mapping[bytes, Part], *, allow_gaps: bool = False
     ) -> StoreResult:
-        """Write parts of a prompt's blocks to the prompt's card. Values that are stored are not sent again.
+        """Copy parts of a prompt's blocks into the gateway's memory tier, which writes them to a card later.
 
-        The store first waits for earlier stores of the same prompt. Blocks that follow a missing block are
-        dropped, and so is a store that waits for more than `MAX_STORE_WAIT`. The buffers must not change
-        until this method has returned and `is_busy` is False.
+        Blocks that the tier cannot take are written through to the prompt's card, unless it has them. Such a
+        store is dropped if it waits for more than `MAX_STORE_WAIT`.
 
-        The gateway's memory tier gets all of the blocks, including those that are stored or dropped.
+        The store first waits for earlier stores of the same prompt. Blocks that follow a missing block do not
+        reach the card. The buffers must not change until this method has returned and `is_busy` is False.
 
         Args:
             hashes: The hashes of the prompt's blocks, from its start to the last one to store.
@@ -183,13 +196,14 @@ class BlockStore:
                 own cache, and loads only the blocks after it.
 
         Returns:
-            The outcome, and the position in `hashes` before which all offered blocks are on the card.
+            The outcome, and the position in `hashes` before which all offered blocks are stored.
         """
         return await self._writer.store(hashes, parts, allow_gaps)
 
-    def shed_stores(self) -> None:
-        """Make all unfinished stores stop waiting for their cards. Only a task may call this method."""
-        self._writer.shed()
+    @property
+    def stores_wait_for_cards(self) -> bool:
+        """True unless stores are going to the memory tier. Only a task may read this property."""
+        return self._writer.waits_for_cards
 
     def stored_until(self, hashes: Sequence[bytes]) -> Mapping[bytes, int]:
         """Return the `Dialog.stored_until` of a prompt's recent stores. Only a task may call this method."""

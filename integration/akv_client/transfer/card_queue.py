@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import enum
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Literal, Protocol, TypeVar
 
@@ -54,6 +54,7 @@ class Transfer:
         priority: A transfer with a lower value goes first.
         remaining: The bytes that have not arrived.
         offered: The remaining bytes that are ready to send: they have a buffer and are not in flight.
+        unstaged: The remaining bytes that get a buffer only when it is their turn.
         outcome: None until the transfer completes or is aborted. Batches may still be in flight afterwards.
     """
 
@@ -66,6 +67,7 @@ class Transfer:
     priority: int = 0
     remaining: int = field(init=False)
     offered: int = 0
+    unstaged: int = 0
     started: bool = False
     outcome: Outcome | None = None
 
@@ -83,17 +85,7 @@ class Queued(Protocol):
 _Queued = TypeVar("_Queued", bound=Queued)
 
 
-class Prioritized(Protocol):
-    """Anything that has a `Transfer.priority`."""
-
-    @property
-    def priority(self) -> int: ...
-
-
-_Prioritized = TypeVar("_Prioritized", bound=Prioritized)
-
-
-def most_urgent(queue: Sequence[_Prioritized]) -> list[_Prioritized]:
+def _most_urgent(queue: Sequence[Transfer]) -> list[Transfer]:
     """Return the members of a non-empty queue that have its best priority."""
     best = min(member.priority for member in queue)
     return [member for member in queue if member.priority == best]
@@ -124,7 +116,7 @@ def bytes_until_done(remaining: int, ahead: Sequence[int]) -> int:
 
 
 @dataclass(frozen=True)
-class Batch:
+class Turn:
     """One request to the gateway, with the progress of its transfer and its card at the time it was sent.
 
     Attributes:
@@ -152,14 +144,16 @@ class CardQueue:
             require, before it counts as stalled.
         yields_to: A queue with higher priority. While it has transfers, this queue keeps at most one small
             batch in flight.
+        has_window: False for the memory tier, which has no link that could become congested.
     """
 
-    def __init__(self, grace: float, yields_to: CardQueue | None = None) -> None:
+    def __init__(self, grace: float, yields_to: CardQueue | None = None, *, has_window: bool = True) -> None:
         self.transfers: list[Transfer] = []
         self._grace = grace
         self._yields_to = yields_to
+        self._has_window = has_window
         self._estimator = RateEstimator(grace)
-        self._in_flight: list[Batch] = []
+        self._in_flight: list[Turn] = []
         self._delivered = 0
         self._delivered_at = -math.inf
         self._lag = 0.0
@@ -191,38 +185,44 @@ class CardQueue:
         if outcome is Outcome.COMPLETE or not self.transfers:
             self._lag = 0
 
-    def next_batch(self) -> tuple[Transfer, int] | None:
+    def next_batch(
+        self, can_stage: Callable[[Transfer], bool] = lambda _: False
+    ) -> tuple[Transfer, int] | None:
         """Choose the next batch, without changing the queue.
+
+        Args:
+            can_stage: Returns True if a transfer's `unstaged` bytes can get a buffer now.
 
         Returns:
             The transfer to send from, and the batch's size limit in bytes, which a single block may exceed.
-            None if no more bytes may be in flight, or no bytes are offered.
+            None if no more bytes may be in flight, or no bytes have a buffer.
         """
         size = self._batch_size()
-        ready = [transfer for transfer in self.transfers if transfer.offered] if size else []
+        candidates = self.transfers if size else []
+        ready = [each for each in candidates if each.offered or (each.unstaged and can_stage(each))]
         if not ready:
             return None
         if self._outranked_bytes > 0:
             return ready[0], size
-        served = being_served(most_urgent(ready))
+        served = being_served(_most_urgent(ready))
         transfer = served[0] if self._overtaken_bytes > 0 else served[-1]
         return transfer, size
 
-    def start(self, transfer: Transfer, size: int, now: float) -> Batch:
+    def start(self, transfer: Transfer, size: int, now: float) -> Turn:
         """Record that `size` offered bytes were sent, and return the batch to pass to `finish`."""
         if not self._in_flight:  # Idle time does not count against the card.
             self._delivered_at = now
         self._count_turn(transfer, size)
         transfer.offered -= size
         transfer.started = True
-        measures_latency = self._estimator.needs_latency
-        batch = Batch(
+        measures_latency = self._has_window and self._estimator.needs_latency
+        batch = Turn(
             transfer, size, transfer.remaining, self._delivered, self._delivered_at, measures_latency
         )
         self._in_flight.append(batch)
         return batch
 
-    def finish(self, batch: Batch, moved: int, *, timed_out: bool, now: float) -> None:
+    def finish(self, batch: Turn, moved: int, *, timed_out: bool, now: float) -> None:
         """Account for a completed batch. This may set the outcome of any transfer in the queue.
 
         If the batch was incomplete and its transfer still has no outcome, `offer` the missing bytes again.
@@ -256,12 +256,12 @@ class CardQueue:
         `_overtaken_bytes` gives half of the bytes to the oldest of the most urgent transfers, and
         `_outranked_bytes` applies `PRIORITY_RATIO`. Only one batch counts as paid in advance.
         """
-        ready = [other for other in self.transfers if other.offered]
+        ready = [other for other in self.transfers if other.offered or other.unstaged]
         if transfer is ready[0]:
             self._outranked_bytes = max(self._outranked_bytes, 0) - size * PRIORITY_RATIO
         elif transfer.priority < ready[0].priority:
             self._outranked_bytes += size
-        oldest = most_urgent(ready)[0]
+        oldest = _most_urgent(ready)[0]
         if transfer is oldest:
             self._overtaken_bytes = max(self._overtaken_bytes, 0) - size
         elif transfer.priority == oldest.priority:
@@ -271,6 +271,8 @@ class CardQueue:
         return bool(self._yields_to and self._yields_to.transfers)
 
     def _batch_size(self) -> int:
+        if not self._has_window:
+            return _MAX_BATCH_BYTES if len(self._in_flight) < _MAX_BATCHES else 0
         if self._estimator.needs_latency or self._is_yielding():
             return 0 if self._in_flight else MIN_WINDOW // _BATCHES_PER_WINDOW
         window = self._estimator.window
@@ -280,7 +282,7 @@ class CardQueue:
         limit = _MAX_BATCHES if fits_window else 2
         return size if len(self._in_flight) < limit else 0
 
-    def _measure(self, batch: Batch, moved: int, now: float) -> None:
+    def _measure(self, batch: Turn, moved: int, now: float) -> None:
         allowed = batch.transfer.trickle_seconds * moved / batch.transfer.size
         # Cap the elapsed time. A batch times out within `_grace`, so a longer gap means that this process was
         # suspended, which must not count against the card.

@@ -39,6 +39,8 @@ class Dialog:
         stored_until: By part name, the last position of the prefix that is on `card`. Parts with
             `Part.trailing` have no entry.
         hole: A position that could not be stored. Stores of later positions are dropped until `hole_expiry`.
+        backlog_anchored: Like `anchored`, for the anchors that were sent to the gateway's backlog.
+        backlog_ends: By part name, the position after the last block that the backlog has taken.
     """
 
     hashes: Sequence[bytes]
@@ -48,6 +50,8 @@ class Dialog:
     stored_until: dict[bytes, int] = field(default_factory=dict)
     hole: int = 0
     hole_expiry: float = -math.inf
+    backlog_anchored: int = 0
+    backlog_ends: dict[bytes, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)

@@ -50,6 +50,17 @@ class Part:
         return min(parents - stored - self.blocks.keys() - {-1}, default=None)
 
 
+def join_parts(first: Mapping[bytes, Part], second: Mapping[bytes, Part]) -> dict[bytes, Part] | None:
+    """Return the parts of two stores of a prompt as one store, or None unless `second` continues `first`."""
+    joined = dict(first)
+    for name, part in second.items():
+        earlier = first[name].blocks if name in first else {}
+        if earlier and part.blocks and not part.trailing and min(part.blocks) != max(earlier) + 1:
+            return None
+        joined[name] = Part({**earlier, **part.blocks}, part.trailing)
+    return joined
+
+
 def round_ends(parts: Iterable[Part], missing: Collection[int]) -> list[int]:
     """Divide a store into rounds, so that the prompt is restorable after each round.
 

@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Coroutine, Generator
 from concurrent.futures import Future
 from dataclasses import dataclass
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, Protocol, TypeAlias, TypeVar
 
 from akv_client.client import Client
 from akv_client.request import Request
@@ -24,16 +24,27 @@ from akv_client.request import Request
 logger = logging.getLogger(__name__)
 
 _T = TypeVar("_T")
+_Result_co = TypeVar("_Result_co", covariant=True)
 
 Task: TypeAlias = Coroutine[Any, Any, _T]
 """A coroutine that awaits nothing but `completion` and `next_poll`."""
 
 _POLL_MILLISECONDS = 250
+_DEVICE_POLL_MILLISECONDS = 1
+
+
+class Pending(Protocol[_Result_co]):
+    """A `Request`, or work on a device. No descriptor signals the end of such work, so the loop polls it."""
+
+    @property
+    def done(self) -> bool: ...
+
+    def result(self) -> _Result_co: ...
 
 
 @types.coroutine
-def completion(pending: Request[_T] | Future[_T]) -> Generator[object, None, _T]:
-    """Wait for a request, or for a future that another task or thread completes, and return its result."""
+def completion(pending: Pending[_T] | Future[_T]) -> Generator[object, None, _T]:
+    """Wait for pending work, or for a future that another task or thread completes, and return its result."""
     yield pending
     return pending.result()
 
@@ -60,7 +71,7 @@ class TaskLoop:
     def __init__(self, client: Client) -> None:
         self._client = client
         self._ready: deque[_Entry] = deque()
-        self._waiting: dict[_Entry, Request[Any] | None] = {}
+        self._waiting: dict[_Entry, Pending[Any] | None] = {}
         self._closed = False
         self._close_lock = threading.RLock()
         self._wake_fd = os.eventfd(0, os.EFD_CLOEXEC)
@@ -108,11 +119,16 @@ class TaskLoop:
         poller.register(self._wake_fd, select.POLLIN)
         poller.register(self._client, select.POLLIN)
         while not self._closed:
-            events = dict(poller.poll(_POLL_MILLISECONDS if self._waiting else None))
+            events = dict(poller.poll(self._poll_milliseconds()))
             if self._wake_fd in events:
                 os.eventfd_read(self._wake_fd)
             self._client.poll()
             self._run_ready_tasks()
+
+    def _poll_milliseconds(self) -> int | None:
+        if any(each is not None and not isinstance(each, Request) for each in self._waiting.values()):
+            return _DEVICE_POLL_MILLISECONDS
+        return _POLL_MILLISECONDS if self._waiting else None
 
     def _finish_tasks(self) -> None:
         """Run the remaining tasks on the calling thread, after the loop's thread has exited."""

@@ -4,22 +4,20 @@ from __future__ import annotations
 
 import math
 import time
-from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
-from functools import partial
 from itertools import compress
 from typing import NamedTuple
 
 from akv_client.identity.keys import part_key
 from akv_client.request import Request
+from akv_client.transfer.backlog import Verdict, give_to_backlog
 from akv_client.transfer.card_queue import Outcome, Transfer
 from akv_client.transfer.dialogs import Dialog, Dialogs, Placement, is_prefix
 from akv_client.transfer.gateway import Gateway, block_size
-from akv_client.transfer.memory_tier import keep_in_memory
-from akv_client.transfer.parts import Part, round_ends
-from akv_client.transfer.runner import TransferRunner
+from akv_client.transfer.parts import Part, join_parts, round_ends
+from akv_client.transfer.runner import Piece, TransferRunner
 from akv_client.transfer.tasks import completion
 from akv_client.values import Status
 
@@ -35,9 +33,9 @@ class StoreResult(NamedTuple):
     """The outcome of a store.
 
     Attributes:
-        end: All of the store's blocks before this position are on the card.
-        behind_gap: The store completed, but an earlier block is missing from the card. This is possible only
-            with `allow_gaps`.
+        end: All of the store's blocks before this position are in the gateway's backlog or on the card.
+        behind_gap: The store completed, but this server lacks an earlier block. This is possible only with
+            `allow_gaps`.
     """
 
     outcome: Outcome
@@ -57,11 +55,8 @@ class _Store:
         chained: The positions of the store's blocks that later blocks depend on. Sliding windows and
             recurrent states are not included.
         end: As in `StoreResult`.
-        on_card: By part name, the positions that the card had before this store wrote any.
-        written: By part name, the positions that this store has written.
-        transfer: The latest round of writes.
-        is_shed: `Writer.shed` has dropped the store.
-        wakeup: Completing this future makes the store check whether it must still wait for another store.
+        has_written: The store has started a round of writes.
+        result: The result, if an earlier store has given this store's blocks to the backlog with its own.
     """
 
     hashes: Sequence[bytes]
@@ -71,23 +66,9 @@ class _Store:
     allow_gaps: bool
     queued_at: float
     end: int = 0
-    on_card: dict[bytes, set[int]] = field(default_factory=lambda: defaultdict(set))
-    written: dict[bytes, set[int]] = field(default_factory=lambda: defaultdict(set))
-    transfer: Transfer | None = None
-    is_shed: bool = False
-    wakeup: Future[None] = field(default_factory=Future)
+    has_written: bool = False
+    result: StoreResult | None = None
     finished: Future[None] = field(default_factory=Future)
-
-    def wake(self) -> None:
-        if not self.wakeup.done():
-            self.wakeup.set_result(None)
-
-    async def wait_for(self, earlier: _Store) -> None:
-        """Wait until an earlier store has finished, or this store is shed."""
-        earlier.finished.add_done_callback(lambda _: self.wake())
-        while not earlier.finished.done() and not self.is_shed:
-            self.wakeup = Future()
-            await completion(self.wakeup)
 
     @property
     def completes_checkpoint(self) -> bool:
@@ -120,6 +101,12 @@ class Writer:
         self._runner = runner
         self._dialogs = dialogs
         self._stores: list[_Store] = []
+        self._writing_through = 0
+
+    @property
+    def waits_for_cards(self) -> bool:
+        """See `BlockStore.stores_wait_for_cards`."""
+        return bool(self._writing_through) or not (self._client.has_backlog and self._client.connected)
 
     async def store(
         self, hashes: Sequence[bytes], parts: Mapping[bytes, Part], allow_gaps: bool
@@ -131,41 +118,56 @@ class Writer:
         store = _Store(hashes, parts, self._dialogs.find(hashes), chained, allow_gaps, time.monotonic())
         self._stores.append(store)
         try:
-            result = await self._store_on_card(store)
-            return await self._store_in_memory(store, result) if self._client.has_memory_tier else result
+            for earlier in [other for other in self._stores[:-1] if self._precedes(other, store)]:
+                await completion(earlier.finished)
+            if store.result is None and self._is_behind_hole(store):
+                return StoreResult(Outcome.SHED, 0)
+            return store.result or await self._write_back(store) or await self._write_through(store)
         finally:
             self._stores.remove(store)
             store.finished.set_result(None)
 
-    def shed(self) -> None:
-        """See `BlockStore.shed_stores`."""
-        for store in self._stores:
-            store.is_shed = True
-            store.wake()
-            if store.transfer:
-                self._runner.cancel(store.transfer)
+    def _precedes(self, earlier: _Store, store: _Store) -> bool:
+        shares_requests = earlier.dialog is store.dialog and self._client.has_backlog
+        return shares_requests or is_prefix(earlier.hashes, store.hashes)
 
-    async def _store_on_card(self, store: _Store) -> StoreResult:
-        for earlier in [other for other in self._stores[:-1] if is_prefix(other.hashes, store.hashes)]:
-            await store.wait_for(earlier)
-        if store.is_shed or self._is_behind_hole(store):
-            return StoreResult(Outcome.SHED, 0)
-        outcome = await self._run(store)
+    async def _write_back(self, store: _Store) -> StoreResult | None:
+        """Give a store to the gateway's backlog. Return None if the store must be written through instead.
+
+        The dialog's waiting stores join this one, because each round trip has to wait for the GIL.
+        """
+        if not self._client.has_backlog:
+            return None
+        joined = [store]
+        parts = store.parts
+        for later in self._stores[self._stores.index(store) + 1 :]:
+            if later.dialog is store.dialog:
+                if not (both := join_parts(parts, later.parts)):
+                    break
+                joined.append(later)
+                parts = both
+        hashes = max((each.hashes for each in joined), key=len)
+        verdict = await give_to_backlog(
+            self._gateway, store.dialog, hashes, parts, allow_gaps=store.allow_gaps
+        )
+        if verdict is Verdict.REFUSED:
+            return None
+        outcome = Outcome.FAILED if verdict is Verdict.FAILED else Outcome.COMPLETE
+        for each in joined:
+            each.end = len(each.hashes) if outcome is Outcome.COMPLETE else 0
+            each.result = StoreResult(outcome, each.end, behind_gap=verdict is Verdict.BEHIND_GAP)
+        self._update_hole(store, outcome)
+        return store.result
+
+    async def _write_through(self, store: _Store) -> StoreResult:
+        self._writing_through += 1
+        try:
+            outcome = await self._run(store)
+        finally:
+            self._writing_through -= 1
         self._update_hole(store, outcome)
         behind_gap = store.allow_gaps and outcome is Outcome.COMPLETE and store.is_behind_gap
         return StoreResult(outcome, store.end, behind_gap)
-
-    async def _store_in_memory(self, store: _Store, result: StoreResult) -> StoreResult:
-        """Give the memory tier the blocks that no write has brought there, and return the store's result."""
-        for name, part in store.parts.items():
-            unwritten = part.blocks.keys() - store.written[name]
-            keep = partial(keep_in_memory, self._gateway, store.hashes, name, part)
-            await keep(unwritten & store.on_card[name], write_later=False)
-            await keep(unwritten - store.on_card[name], write_later=True)
-        # The caller of a complete store may reuse its buffers at once, while a hung gateway could read them.
-        buffers = [block for part in store.parts.values() for block in part.blocks.values()]
-        is_unsafe = result.complete and self._gateway.is_busy(buffers)
-        return StoreResult(Outcome.FAILED, 0) if is_unsafe else result
 
     def _is_behind_hole(self, store: _Store) -> bool:
         dialog = store.dialog
@@ -185,12 +187,11 @@ class Writer:
             dialog.hole_expiry = -math.inf
 
     async def _run(self, store: _Store) -> Outcome:
-        while not store.is_shed:
+        while True:
             earlier = self._stores[: self._stores.index(store)]
             placement = await self._dialogs.place(store.dialog, store.hashes, store.parts)
             if placement is None:
                 return Outcome.FAILED
-            store.on_card.update({name: stored.copy() for name, stored in placement.stored.items()})
             await self._dialogs.find_elsewhere(store.hashes, store.parts, placement)
             hole = min(placement.holes(store.parts).values(), default=len(store.hashes))
             # If an earlier store of another dialog with the same prefix is about to write the missing block,
@@ -200,8 +201,7 @@ class Writer:
                 outcome = await self._write(store, placement, len(store.hashes) if store.allow_gaps else hole)
                 self._dialogs.record(store.dialog, store.parts, placement)
                 return outcome
-            await store.wait_for(fillers[0])
-        return Outcome.SHED
+            await completion(fillers[0].finished)
 
     def _fills(self, store: _Store, hashes: Sequence[bytes], position: int) -> bool:
         is_offered = position < len(hashes) and position in store.chained
@@ -227,15 +227,13 @@ class Writer:
     async def _write_round(
         self, store: _Store, placement: Placement, to_write: Mapping[bytes, list[int]]
     ) -> Outcome:
-        if store.is_shed:
-            return Outcome.SHED
         size = sum(block_size(store.parts[name].blocks[at]) for name in to_write for at in to_write[name])
-        is_first = store.transfer is None
+        is_first = not store.has_written
         queued_at = store.queued_at if is_first else time.monotonic()
         transfer = Transfer("store", placement.card, size, MAX_STORE_WAIT, queued_at)
         if not store.completes_checkpoint:
             transfer.start_deadline = queued_at + MAX_STORE_WAIT
-        store.transfer = transfer
+        store.has_written = True
 
         results = {
             name: self._put(store, transfer, name, positions, placement.stored[name], is_first)
@@ -244,8 +242,7 @@ class Writer:
         }
         for name, result in results.items():
             written = await completion(result)
-            store.written[name].update(compress(to_write[name], written))
-            placement.stored[name].update(store.written[name])
+            placement.stored[name].update(compress(to_write[name], written))
         assert transfer.outcome is not None
         return transfer.outcome
 
@@ -284,4 +281,6 @@ class Writer:
                 timeout=timeout,
             )
 
-        return self._runner.move(transfer, buffers, submit)
+        piece = Piece(buffers, submit)
+        self._runner.move(transfer, piece)
+        return piece.result

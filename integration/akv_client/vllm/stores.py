@@ -7,7 +7,7 @@ blocks and calls the connector within a step.
 A store is overdue if its blocks were computed two steps ago and the workers have not reported their copies,
 usually because no staging buffer is free. Once overdue stores have used up the engine's `WaitCredit`, all
 stores are cancelled whenever the engine is short of blocks. A cancelled store still takes the free buffers,
-and tries to give its other blocks to the memory tier.
+and continues briefly if it is going to the memory tier.
 
 The alternative to references is to copy a block just before vLLM reuses it, but that would depend on the
 order of operations in each model runner.

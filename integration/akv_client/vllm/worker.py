@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 import time
 from collections.abc import Mapping
 from concurrent.futures import wait
@@ -39,11 +38,6 @@ from akv_client.vllm.support import find_siblings
 from akv_client.vllm.weights.monitor import WeightMonitor
 
 logger = init_logger("vllm.akv")
-
-
-def _wait_for_stores(stores: Mapping[int, Store]) -> None:
-    # Only slow stores reach this deadline. A store that makes no progress fails after `io_timeout`.
-    wait([store.result for store in list(stores.values())], STOP_SECONDS)
 
 
 class AkvWorker:
@@ -95,8 +89,10 @@ class AkvWorker:
         logger.info("akv: %d staging buffers of %.2f MiB", plan.number, plan.size / 2**20)
 
         views = {kv_slice: copier.view_pages(pages[kv_slice], kv_config.num_blocks) for kv_slice in pages}
-        self._to_device = copier.Copier(views, self._device, plan.size, to_device=True)
-        self._to_host = copier.Copier(views, self._device, plan.size, to_device=False)
+        to_device = copier.Copier(views, self._device, plan.size, depth=plan.number, to_device=True)
+        to_host = copier.Copier(views, self._device, plan.size, depth=plan.number, to_device=False)
+        # This starts the fences' thread, which a host that is short of threads may refuse later.
+        copier.record_fence(self._device)
         self._broadcaster: broadcaster.Broadcaster | None = None
         if has_broadcasts:
             # The group's own `broadcast` would make PyTorch create a second NCCL communicator.
@@ -106,13 +102,10 @@ class AkvWorker:
             self._broadcaster = broadcaster.Broadcaster(
                 replicated_views, self._device, plan.broadcast_bytes, communicator
             )
-        self._load_pipeline = LoadPipeline(Buffers(store, buffers[::2], self._to_device, block_bytes))
-        self._store_pipeline = StorePipeline(Buffers(store, buffers[1::2], self._to_host, block_bytes))
+        self._load_pipeline = LoadPipeline(Buffers(store, buffers[::2], to_device, block_bytes))
+        self._store_pipeline = StorePipeline(Buffers(store, buffers[1::2], to_host, block_bytes))
         self._loads: dict[int, Load] = {}
         self._stores: dict[int, Store] = {}
-        # When a script ends, Python stops the copiers' executors before `atexit` lets vLLM call `shutdown`.
-        # Only this hook runs earlier.
-        threading._register_atexit(_wait_for_stores, self._stores)  # type: ignore[attr-defined]
         self._copying: set[int] = set()  # The jobs that have yet to appear in `WorkerReport.copied`.
         self._broadcasts: dict[int, Fence] = {}  # By job number, the end of a load's queued broadcasts.
         self._invalid_blocks: set[int] = set()
@@ -256,14 +249,13 @@ class AkvWorker:
         wait([store.copied for store in self._stores.values()])
 
     def shutdown(self) -> None:
-        """Wait up to `STOP_SECONDS` for pending stores, then cancel all jobs and stop the copier threads."""
-        _wait_for_stores(self._stores)
+        """Wait up to `STOP_SECONDS` for pending stores, then cancel all jobs."""
         results = [store.result for store in self._stores.values()]
+        # Only slow stores reach this deadline. A store that makes no progress fails after `io_timeout`.
+        wait(results, STOP_SECONDS)
         if lost := sum(not (result.done() and result.result()) for result in results):
             logger.warning("akv: this worker stopped without completing %d stores; run akv status", lost)
         self.release_device()
-        self._to_device.close()
-        self._to_host.close()
 
     def _end(self, number: int, *, succeeded: bool) -> None:
         self._report.ended[number] += 1

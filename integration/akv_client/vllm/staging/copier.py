@@ -5,7 +5,8 @@ gathers the pages into a scratch tensor on the device, and DMA copies that tenso
 same steps in reverse. On a CPU, the kernel accesses the host memory itself if that memory is one piece.
 
 PyTorch releases the GIL in almost every call, and whenever it frees a tensor. If the model's thread is busy,
-each reacquisition takes a switch interval of 5 ms. A copy therefore reuses the tensors of earlier copies.
+each reacquisition takes a switch interval of 5 ms. A copy therefore reuses the tensors of earlier copies, and
+nothing waits for the device between two copies.
 """
 
 from __future__ import annotations
@@ -13,12 +14,15 @@ from __future__ import annotations
 import ctypes
 import logging
 import math
+import mmap
+import threading
 from array import array
+from collections import deque
 from collections.abc import Mapping, Sequence
-from concurrent.futures import Future
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from functools import lru_cache
-from itertools import groupby
+from functools import cache, lru_cache
+from itertools import cycle, groupby
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -27,10 +31,9 @@ import torch
 from akv_client.identity.background import (
     disable_openmp,
     find_torch_function,
-    run_in_background,
     start_executor,
 )
-from akv_client.transfer.gateway import Block, memory_at
+from akv_client.transfer.gateway import memory_at
 from akv_client.vllm.chunks.geometry import Slice
 from akv_client.vllm.staging.host_buffers import Fence
 
@@ -150,15 +153,15 @@ def allocate_scratch(size: int, device: torch.device) -> torch.Tensor:
 
 def record_fence(device: torch.device) -> Fence:
     """Return a future that completes when the device has run the work now queued on the current stream."""
-    runtime = torch.get_device_module(device)
     event = _create_event(device)
     event.record()
+    return _fence_thread(device).submit(event.synchronize)
 
-    def wait() -> None:
-        runtime.set_device(device)  # Otherwise the thread would create a context on the first GPU.
-        event.synchronize()
 
-    return run_in_background(wait)
+@cache
+def _fence_thread(device: torch.device) -> ThreadPoolExecutor:
+    """Return the thread that waits for the fences. A step can take too long for a task to poll its end."""
+    return start_executor("akv-fences", lambda: _prepare_thread(device))
 
 
 def _create_event(device: torch.device) -> torch.Event:
@@ -187,6 +190,7 @@ def _create_stream(device: torch.device) -> torch.Stream:
 
 
 def _prepare_thread(device: torch.device) -> None:
+    # Otherwise the thread would create a context on the first GPU.
     torch.get_device_module(device).set_device(device)
     disable_openmp()
 
@@ -213,7 +217,8 @@ class _Operands(NamedTuple):
         blocks: The memory of `ids`, which Python can fill without a call of PyTorch.
         ids: The block ids, of shape (blocks, 1).
         starts: The concatenated `starts` of the slice's views. The same goes for `strides`.
-        host_index: The row of each page, of shape (blocks, layers). `device_index` is its copy on the device.
+        host_indices: For each queued copy, the row of each page, of shape (blocks, layers).
+        device_index: The running copy's member of `host_indices`, on the device.
         indices: Each view's columns of `device_index`.
         pages: Each view's part of the scratch tensor, of shape (blocks, layers, elements).
         pieces: The part of the scratch tensor for each piece of host memory. Empty if `pages` are views of
@@ -224,20 +229,49 @@ class _Operands(NamedTuple):
     ids: torch.Tensor
     starts: torch.Tensor
     strides: torch.Tensor
-    host_index: torch.Tensor
+    host_indices: Sequence[torch.Tensor]
     device_index: torch.Tensor
     indices: Sequence[torch.Tensor]
     pages: Sequence[torch.Tensor]
     pieces: Sequence[torch.Tensor]
 
 
+class Copy:
+    """A copy that is queued on a device's stream, behind the other members of `queue`."""
+
+    def __init__(self, queue: deque[Copy], event: torch.Event, error: Exception | None) -> None:
+        self._queue = queue
+        self._event = event
+        self._error = error
+        self._is_done = False
+
+    @property
+    def done(self) -> bool:
+        """True once the device no longer accesses the copy's memory, and the earlier copies were `done`."""
+        if not self._is_done and self._queue[0] is self:
+            try:
+                self._is_done = self._event.query()
+            except RuntimeError as error:
+                self._error = error
+                self._is_done = True
+            if self._is_done:
+                self._queue.popleft()
+        return self._is_done
+
+    def result(self) -> None:
+        """Raise the error of a copy that is `done`, if the copy has failed."""
+        if self._error:
+            raise self._error
+
+
 class Copier:
-    """Copies blocks in one direction, on a dedicated thread and device stream.
+    """Queues copies in one direction on a dedicated device stream. Use from one thread at a time.
 
     Args:
         views: The result of `view_pages` for each slice.
         device: The device of the KV cache.
         scratch_bytes: The size of the largest copy. The constructor allocates that much device memory.
+        depth: The largest number of copies that are not `done`.
         to_device: True to copy from the host to the device, False for the opposite direction.
 
     Raises:
@@ -250,6 +284,7 @@ class Copier:
         device: torch.device,
         scratch_bytes: int,
         *,
+        depth: int,
         to_device: bool,
     ) -> None:
         self._views = views
@@ -258,42 +293,44 @@ class Copier:
         self._runtime = torch.get_device_module(device)
         self._stream = _create_stream(device)
         self._scratch = allocate_scratch(scratch_bytes, device)
-        self._finished = _create_event(device)
         pages = max(_max_pages(each, scratch_bytes) for each in views.values())
-        self._host_index = torch.empty(pages, dtype=torch.int64, device="cpu")
-        self._device_index = allocate_scratch(self._host_index.nbytes, device).view(torch.int64)
+        # A copy from memory that is not pinned may wait for the stream's earlier copies.
+        indices = memoryview(mmap.mmap(-1, depth * pages * torch.int64.itemsize))
+        pin(indices, device)
+        self._host_indices = torch.frombuffer(indices, dtype=torch.int64).view(depth, pages)
+        self._device_index = allocate_scratch(indices.nbytes // depth, device).view(torch.int64)
         self._operands: dict[tuple[Slice, int, tuple[int, ...], int | None], _Operands] = {}
-        self._thread = start_executor("akv-copier", lambda: _prepare_thread(device))
+        self._slots = cycle(enumerate([_create_event(device) for _ in range(depth)]))
+        self._queue: deque[Copy] = deque()
+        self._thread: int | None = None
 
-    def copy(self, kv_slice: Slice, blocks: Sequence[int], host: Block) -> Future[None]:
-        """Start a copy without blocking. The copy does not wait for the model's stream: see `record_fence`.
+    def copy(self, kv_slice: Slice, blocks: Sequence[int], host: list[memoryview]) -> Copy:
+        """Queue a copy, which does not wait for the model's stream: see `record_fence`. A CPU copies at once.
 
         Args:
             kv_slice: The layers to copy.
             blocks: The ids of device blocks, each at most once.
             host: Host memory with the blocks in order, of at most `scratch_bytes`. Each piece takes one DMA.
-
-        Returns:
-            A future that completes with the copy. It raises RuntimeError if the device failed.
         """
-        return self._thread.submit(self._run, kv_slice, blocks, host if isinstance(host, list) else [host])
-
-    def close(self) -> None:
-        """Block until all queued copies complete. Later calls of `copy` raise RuntimeError."""
-        self._thread.shutdown()
-
-    def _run(self, kv_slice: Slice, blocks: Sequence[int], host: list[memoryview]) -> None:
+        if self._thread != threading.get_ident():
+            self._thread = threading.get_ident()
+            _prepare_thread(self._device)
+        slot, event = next(self._slots)
+        failure = None
         with torch.inference_mode(), self._runtime.stream(self._stream):
             try:
                 operands = self._find_operands(kv_slice, len(blocks), host)
                 operands.blocks[:] = array("q", blocks)
-                torch.addcmul(operands.starts, operands.ids, operands.strides, out=operands.host_index)
+                index = operands.host_indices[slot]
+                torch.addcmul(operands.starts, operands.ids, operands.strides, out=index)
                 enqueue = _enqueue_load if self._to_device else _enqueue_store
                 pieces = [_tensor_at(_address(piece), piece.nbytes) for piece in host if operands.pieces]
-                enqueue(self._views[kv_slice], operands, pieces)
-            finally:  # Wait even after a failure, because the caller will reuse `host` and the blocks.
-                self._finished.record()
-                self._finished.synchronize()
+                enqueue(self._views[kv_slice], operands, index, pieces)
+            except Exception as error:  # noqa: BLE001 - a part may be queued, so `Copy` raises it only later
+                failure = error
+            event.record()
+        self._queue.append(Copy(self._queue, event, failure))
+        return self._queue[-1]
 
     def _find_operands(self, kv_slice: Slice, count: int, host: list[memoryview]) -> _Operands:
         address = _address(host[0])
@@ -321,7 +358,7 @@ class Copier:
             ids=torch.frombuffer(blocks, dtype=torch.int64).unsqueeze(1),
             starts=torch.cat([view.starts for view in views]),
             strides=torch.cat([view.strides for view in views]),
-            host_index=self._host_index[: device_index.numel()].view(count, -1),
+            host_indices=[index[: device_index.numel()].view(count, -1) for index in self._host_indices],
             device_index=device_index,
             indices=device_index.split(layers, dim=1),
             pages=[column.unflatten(1, (each, -1)) for column, each in zip(columns, layers, strict=True)],
@@ -329,14 +366,15 @@ class Copier:
         )
 
 
-def _enqueue_load(views: Sequence[PageView], operands: _Operands, host: list[torch.Tensor]) -> None:
-    # The index goes first, because a copy from pageable memory may wait for the stream.
+def _enqueue_load(
+    views: Sequence[PageView], operands: _Operands, host_index: torch.Tensor, host: list[torch.Tensor]
+) -> None:
     targets = [operands.device_index, *operands.pieces]
-    torch._foreach_copy_(targets, [operands.host_index, *host], non_blocking=True)
+    torch._foreach_copy_(targets, [host_index, *host], non_blocking=True)
     # In deterministic mode, an indexed assignment on a GPU first makes a dense copy of `view.rows`, which
     # would take terabytes. A trainer in this process can turn that mode on at any time.
     if torch.are_deterministic_algorithms_enabled():
-        host_indices = operands.host_index.split([len(view.layers) for view in views], dim=1)
+        host_indices = host_index.split([len(view.layers) for view in views], dim=1)
         for view, index, pages in zip(views, host_indices, operands.pages, strict=True):
             rows = [view.rows[row] for row in index.flatten().tolist()]
             torch._foreach_copy_(rows, [page for block in pages for page in block])
@@ -345,8 +383,10 @@ def _enqueue_load(views: Sequence[PageView], operands: _Operands, host: list[tor
             view.rows[index] = pages
 
 
-def _enqueue_store(views: Sequence[PageView], operands: _Operands, host: list[torch.Tensor]) -> None:
-    operands.device_index.copy_(operands.host_index, non_blocking=True)
+def _enqueue_store(
+    views: Sequence[PageView], operands: _Operands, host_index: torch.Tensor, host: list[torch.Tensor]
+) -> None:
+    operands.device_index.copy_(host_index, non_blocking=True)
     for view, index, pages in zip(views, operands.indices, operands.pages, strict=True):
         # Like `view.rows[index]`, without an allocation.
         torch.ops.aten.index.Tensor_out(view.rows, [index], out=pages)

@@ -10,7 +10,7 @@ from concurrent.futures import Future
 from typing import NamedTuple, Protocol, TypeAlias
 
 from akv_client.transfer.block_store import BlockStore
-from akv_client.transfer.tasks import completion
+from akv_client.transfer.tasks import Pending, completion
 from akv_client.vllm.chunks.geometry import Slice, round_up
 from akv_client.vllm.staging.jobs import SKIPPED, Batch, Job, split
 
@@ -56,7 +56,9 @@ Fence: TypeAlias = Future[None]
 class DeviceCopies(Protocol):
     """Copies blocks in one direction, in the order of the calls."""
 
-    def copy(self, kv_slice: Slice, blocks: Sequence[int], host: list[memoryview]) -> Future[None]:
+    def copy(
+        self, kv_slice: Slice, blocks: Sequence[int], host: list[memoryview]
+    ) -> Pending[None] | Future[None]:
         """Start a copy between device blocks and `host` pieces of equal total size, without blocking."""
 
 

@@ -1,14 +1,20 @@
-"""Loads: each batch is read from its card into a buffer, and then copied to the device."""
+"""Loads: each batch is read from its card into a buffer, and then copied to the device.
+
+Each card's `CardQueue` chooses the load whose batch is read next. This module only rations the buffers.
+"""
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
+from collections import Counter, deque
 from collections.abc import Collection
 from concurrent.futures import Future
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
-from akv_client.transfer.card_queue import Outcome, Transfer, being_served, most_urgent
+from akv_client.transfer.card_queue import Transfer
+from akv_client.transfer.runner import Piece
+from akv_client.transfer.tasks import completion
 from akv_client.values import MEMORY_CARD
 from akv_client.vllm.staging.host_buffers import Buffers, Fence
 from akv_client.vllm.staging.jobs import SKIPPED, Batch, LoadJob
@@ -32,13 +38,12 @@ class Load:
     Attributes:
         fence: Completes when earlier computations can no longer write to the job's device blocks.
         readers: The rank that reads each batch of this worker's slices.
-        parts: The part that each transfer reads. A hit has one transfer for each of its cards.
-        transfer: The running transfer.
-        later: The following transfers. Each starts once the batches of the previous one are on the device.
+        parts: The part that each transfer reads. A hit has one transfer for each of its cards, and each
+            starts once the batches of the previous one are on the device.
         result: Completes when the copier no longer accesses the device, with True if all `batches` arrived.
         invalid_blocks: The ids of the device blocks that a failed or cancelled load did not fill.
-        queued: The batches of `transfer` that have no buffer yet.
-        running: The number of batches that are being read or copied.
+        queued: The batches of the running transfer that have no buffer yet.
+        tasks: The tasks of that transfer's other batches.
         arrived: The number of bytes received for each batch whose read has finished.
         copied: The batches that have been copied to the device.
     """
@@ -47,12 +52,10 @@ class Load:
     fence: Fence
     readers: dict[Batch, int]
     parts: dict[Transfer, Part]
-    transfer: Transfer
-    later: deque[Transfer]
     result: Future[bool] = field(default_factory=Future)
     invalid_blocks: list[int] = field(default_factory=list)
     queued: deque[Batch] = field(default_factory=deque)
-    running: int = 0
+    tasks: list[Future[None]] = field(default_factory=list)
     arrived: dict[Batch, int] = field(default_factory=dict)
     copied: set[Batch] = field(default_factory=set)
     is_cancelled: bool = False
@@ -69,17 +72,13 @@ class Load:
         return remaining
 
     @property
-    def priority(self) -> int:
-        return self.job.priority
-
-    @property
     def batches(self) -> list[Batch]:
         """The batches that this worker reads."""
         return [batch for part in self.parts.values() for batch in part.batches]
 
 
 class LoadPipeline:
-    """Runs a worker's loads. Each card has a queue of loads, and an equal share of the staging buffers.
+    """Runs a worker's loads, and is their `Stager`. Each card has an equal share of the staging buffers.
 
     `start` and `cancel` are thread-safe and never block. All other methods run on the `BlockStore` thread.
     """
@@ -87,7 +86,8 @@ class LoadPipeline:
     def __init__(self, buffers: Buffers) -> None:
         self._buffers = buffers
         self._store = buffers.store
-        self._loads: list[Load] = []
+        self._loads: dict[Transfer, Load] = {}  # By the running transfer, oldest first.
+        self._held: Counter[int] = Counter()  # The buffers that are being read or copied, by card.
 
     def start(self, job: LoadJob, fence: Fence, rank: int = 0, ranks: int = 1) -> Load:
         """Queue a load. If several `ranks` divide the load, read only the batches of `rank`."""
@@ -101,7 +101,7 @@ class LoadPipeline:
         def size_in_all_ranks(batches: Collection[Batch]) -> int:
             return sum(batch.size * (1 if batch.kv_slice.is_replicated else ranks) for batch in batches)
 
-        def add_part(card: int, all_batches: Collection[Batch]) -> Transfer:
+        for card, all_batches in by_card:
             batches = [batch for batch in all_batches if readers[batch] == rank]
             part = Part(batches, size_in_all_ranks(all_batches))
             # The ranks share the card's bandwidth, so each may take the time that the whole part is allowed.
@@ -109,99 +109,96 @@ class LoadPipeline:
             transfer = self._store.create_load(card, sum(batch.size for batch in batches), tokens)
             transfer.priority = job.priority
             parts[transfer] = part
-            return transfer
-
-        nearer = [(card, batches) for card, batches in by_card[:-1] if rank in batches.values()]
-        transfers = deque(add_part(card, batches) for card, batches in (*nearer, by_card[-1]))
-        load = Load(job, fence, readers, parts, transfers.popleft(), transfers)
-        load.queued.extend(parts[load.transfer].batches)
-
-        async def add() -> None:
-            self._loads.append(load)
-            self._advance()
-
-        self._store.submit(add())
+        load = Load(job, fence, readers, parts)
+        self._store.submit(self._run(load))
         return load
 
     def cancel(self, load: Load) -> None:
         """Cancel a load. Its `result` waits for the reads in flight, which take at most `io_timeout`."""
+        load.is_cancelled = True
+        for transfer in load.parts:
+            self._store.cancel(transfer)
 
-        async def stop() -> None:
-            load.is_cancelled = True
-            self._stop(load)
-            self._advance()
-
-        self._store.submit(stop())
-
-    def _advance(self) -> None:
-        while self._buffers.free and (load := self._next_load()):
-            load.running += 1
-            self._store.submit(self._run_batch(load, load.queued.popleft(), self._buffers.free.pop()))
-        if not any(load.running for load in self._loads):
-            # If loads are still queued, every buffer is in use by the gateway for a failed read. Those
-            # buffers may never be released, so fail the loads.
-            for load in self._loads:
-                self._stop(load)
-        for load in [load for load in self._loads if not load.queued and not load.running]:
-            self._finish(load)
-
-    def _next_load(self) -> Load | None:
-        buffers_by_card: dict[int, int] = defaultdict(int)
-        queues: dict[int, list[Load]] = defaultdict(list)
-        for load in self._loads:
-            buffers_by_card[load.transfer.card] += load.running
-            if load.queued:
-                queues[load.transfer.card].append(load)
-        usable_buffers = len(self._buffers.free) + sum(buffers_by_card.values())
-        on_cards = sum(buffers_by_card.values()) - buffers_by_card[MEMORY_CARD]
+    def can_stage(self, transfer: Transfer) -> bool:
+        """See `Stager`."""
+        if not self._buffers.free:
+            return False
+        card = transfer.card
+        # Until its fence allows the copies, a load would occupy buffers that an older load can use at once.
+        if not self._loads[transfer].fence.done():
+            if transfer is not next(each for each in self._loads if each.card == card and each.unstaged):
+                return False
+        elif card == MEMORY_CARD:
+            return True
+        held = self._held.total()
+        usable = held + len(self._buffers.free)
         # Keep one buffer for hits in memory, so that they never wait for a read from a drive.
-        if self._store.client.has_memory_tier and on_cards >= max(usable_buffers - 1, 1):
-            queues = {card: loads for card, loads in queues.items() if card == MEMORY_CARD}
-        if not queues:
-            return None
-        card = min(queues, key=buffers_by_card.__getitem__)
-        if buffers_by_card[card] >= usable_buffers * _MAX_CARD_SHARE:
-            return None
-        # Prefer loads whose fence has completed. Any other load could read from the card already, but would
-        # then occupy the buffer until its fence allows the copy to the device.
-        can_copy = [load for load in queues[card] if load.fence.done()]
-        queue = can_copy or queues[card]
-        # The oldest load keeps one buffer whatever its priority, so that it cannot starve.
-        served = being_served(most_urgent(queue))
-        if all(load.running for load in served) and not queue[0].running:
-            return queue[0]
-        return min(reversed(served), key=lambda load: load.running)
+        is_reserved = held - self._held[MEMORY_CARD] >= max(usable - 1, 1) and card != MEMORY_CARD
+        if is_reserved and self._store.client.has_memory_tier:
+            return False
+        return self._held[card] < usable * _MAX_CARD_SHARE
 
-    async def _run_batch(self, load: Load, batch: Batch, buffer: memoryview) -> None:
+    def stage(self, transfer: Transfer) -> Piece:
+        """See `Stager`."""
+        load = self._loads[transfer]
         job = load.job
+        batch = load.queued.popleft()
+        buffer = self._buffers.free.pop()
+        self._held[transfer.card] += 1
         keys = [job.geometry.key(job.hashes, chunk, batch.kv_slice) for chunk in batch.chunks]
         # Only the gateway can copy a checkpoint, because the request overwrites or frees those blocks.
-        has_checkpoint = any(job.geometry.groups[chunk.group].is_trailing for chunk in batch.chunks)
-        will_store = job.will_store and load.transfer.card == job.card and not has_checkpoint
-        count = await self._store.load(load.transfer, keys, batch.values(buffer), keep_copy=not will_store)
-        load.arrived[batch] = sum(batch.value_bytes[:count])
-        if count == len(keys) and await self._buffers.copy(batch, buffer, load.fence):
-            load.copied.add(batch)
-        elif load.transfer.outcome is Outcome.STALLED:
-            # Fail all loads from the stalled card now, instead of letting each time out separately.
-            for other in self._loads:
-                if other.transfer.card == load.transfer.card:
-                    self._stop(other)
-        else:
-            self._stop(load)
-        load.running -= 1
-        if load.later and not load.queued and not load.running:
-            load.transfer = load.later.popleft()
-            load.queued.extend(load.parts[load.transfer].batches)
-        self._buffers.release(buffer, then=self._advance)
+        is_checkpoint = job.geometry.groups[batch.kv_slice.group].is_trailing
+        will_store = job.will_store and transfer.card == job.card and not is_checkpoint
+        piece = self._store.plan_read(keys, batch.values(buffer), keep_copy=not will_store)
+        load.tasks.append(self._store.submit(self._run_batch(load, transfer, batch, buffer, piece)))
+        return piece
 
-    def _stop(self, load: Load) -> None:
-        load.queued.clear()
-        load.later.clear()
-        self._store.cancel(load.transfer)
+    async def _run(self, load: Load) -> None:
+        if not load.fence.done():
+            self._store.submit(self._resume_after(load.fence))
+        for transfer, part in load.parts.items():
+            if not part.batches:
+                continue
+            load.queued = deque(part.batches)
+            self._loads[transfer] = load
+            ended = self._store.runner.move_staged(transfer, self)
+            self._resume()
+            await completion(ended)
+            del self._loads[transfer]
+            self._resume()
+            while load.tasks:
+                await completion(load.tasks.pop())
+            if not load.copied.issuperset(part.batches):
+                break
+        self._finish(load)
+
+    async def _run_batch(
+        self, load: Load, transfer: Transfer, batch: Batch, buffer: memoryview, piece: Piece
+    ) -> None:
+        count = await self._store.finish_read(transfer, piece)
+        load.arrived[batch] = sum(batch.value_bytes[:count])
+        if count == len(batch.chunks) and await self._buffers.copy(batch, buffer, load.fence):
+            load.copied.add(batch)
+        else:
+            self._store.runner.cancel(transfer)
+        self._held[transfer.card] -= 1
+        self._buffers.release(buffer, then=self._resume)
+
+    async def _resume_after(self, fence: Fence) -> None:
+        with suppress(Exception):  # The copies report a failure of the device.
+            await completion(fence)
+        self._resume()
+
+    def _resume(self) -> None:
+        """Offer the free buffers to the cards, first to those that have the fewest."""
+        for card in sorted({transfer.card for transfer in self._loads}, key=self._held.__getitem__):
+            self._store.runner.resume(card)
+        if not self._buffers.free and not self._held.total():
+            # Every buffer is in use by the gateway for a failed read, and may never be released.
+            for transfer in self._loads:
+                self._store.cancel(transfer)
 
     def _finish(self, load: Load) -> None:
-        self._loads.remove(load)
         missing = [batch for batch in load.batches if batch not in load.copied]
         if missing:
             load.invalid_blocks = [block for batch in missing for block in batch.blocks if block != SKIPPED]

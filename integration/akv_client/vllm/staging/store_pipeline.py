@@ -1,4 +1,4 @@
-"""Stores: each batch is copied from the device into a buffer, and then written to its prompt's card."""
+"""Stores: each batch is copied from the device into a buffer, and then given to the gateway."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Store:
         queued: The batches that have no buffer yet. Their KV is still only on the device.
         after: The stores of earlier parts of the same prompt, which must get their buffers first.
         copied: Completes when the store no longer reads the device blocks.
-        result: Completes when the store has finished, with True if all chunks are on the card.
+        result: Completes when the store has finished, with True if the gateway has taken all chunks.
         copying: The number of batches that are being copied.
         running: The number of batches that are being copied or written.
     """
@@ -92,16 +92,14 @@ class StorePipeline:
             await completion(store.fence)
             self._advance()
             deadline = time.monotonic() + _MAX_FLUSH_SECONDS
-            while store.queued and self._may_enter_memory(store) and time.monotonic() < deadline:
-                self._store.shed_stores()  # Their blocks go to the memory tier, which frees their buffers.
+            while store.queued and self._enters_memory(store) and time.monotonic() < deadline:
                 await next_poll()
             self.cancel(store)
 
         self._store.submit(flush())
 
-    def _may_enter_memory(self, store: Store) -> bool:
-        """Return True if the memory tier can use a store's queued batches, even if the card takes none."""
-        return self._store.client.has_memory_tier and self._store.available and not store.job.is_copy
+    def _enters_memory(self, store: Store) -> bool:
+        return not self._store.stores_wait_for_cards and not store.job.is_copy
 
     def _advance(self) -> None:
         while self._buffers.free and (store := self._next_store()):
@@ -155,8 +153,7 @@ class StorePipeline:
             metric = "store_dropped_blocks" if outcome is Outcome.SHED else "store_failed_blocks"
             self._store.stats.record(metric, len(batch.chunks))
             store.is_complete = False
-            if not (is_copied and self._may_enter_memory(store)):
-                self._drop(store, metric)
+            self._drop(store, metric)
         store.running -= 1
         self._buffers.release(buffer, then=self._advance)
 

@@ -202,7 +202,7 @@ def test_hung_card_fails_all_of_its_loads_together(dataplane: Dataplane, stored:
         try:
             loads = impatient.run(start_together())
             assert not any(worker.finish(stored, load) for load in loads)
-            assert not any(load.transfer.started for load in loads[1:])
+            assert not any(transfer.started for load in loads[1:] for transfer in load.parts)
         finally:
             card.resume()
         wait_until(lambda: len(worker.load_buffers.free) == 4, "the release of the buffers")
