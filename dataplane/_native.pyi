@@ -308,8 +308,15 @@ class Dataplane:
             answered, the call sends the next heartbeat and returns 0.
         """
 
+    def close_sessions(self, timeout_ms: int) -> bool:
+        """Close the listeners, and the sessions within `timeout_ms`. The workers keep writing the backlog.
+
+        Returns:
+            False if a worker did not respond.
+        """
+
     def stop(self, timeout_ms: int) -> bool:
-        """Close the listeners and sessions, disconnect the cards, and block until the workers have exited.
+        """Close any sessions, discard the backlog, disconnect the cards, and wait for the workers' exit.
 
         Args:
             timeout_ms: The time that requests in flight get to finish. Disconnecting can take longer.

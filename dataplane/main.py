@@ -58,11 +58,8 @@ def _run(source: ConfigSource) -> None:
     except RuntimeError as error:
         exit_with(f"{PROGRAM}: {error}", 1)
     has_keeper = tier.off_reason is None and _start_memory_keeper(dataplane)
-    try:
-        with linked_socket(Path(source.config.client_socket)):
-            run_grpc_loop(serve(source, dataplane, tier), uvloop.new_event_loop)
-    finally:
-        Path(source.config.dataplane_socket).unlink(missing_ok=True)
+    with linked_socket(Path(source.config.client_socket)):
+        run_grpc_loop(serve(source, dataplane, tier), uvloop.new_event_loop)
     if has_keeper:
         drain_stderr()
         os._exit(0)  # The dataplane's destructor would free the tier here, instead of in the keeper.

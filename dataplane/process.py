@@ -13,6 +13,7 @@ from pathlib import Path
 import grpc
 
 from akv.v1 import cache_pb2, dataplane_pb2_grpc, plan_pb2
+from controlplane.base.backoff import Deadline
 from controlplane.base.logging import get_logger, log_start
 from controlplane.base.output import drain_stderr
 from controlplane.base.probes import serve_probes
@@ -23,10 +24,12 @@ from controlplane.gateway.config.namespace_secrets import load_namespace_secrets
 from controlplane.gateway.config.program import handle_signals
 from controlplane.gateway.config.reload import ConfigSource
 from controlplane.gateway.config.schema import ConfigError, GatewayConfig
+from controlplane.gateway.stop import DISCONNECT_SECONDS
 from controlplane.gateway.throughput import link_rates, usable_cores
 from controlplane.model.namespace_names import MAX_PLAN_BYTES
 from controlplane.model.nvme import new_card_key
 from dataplane._native import Dataplane, NamespacePolicy, capture_events, read_dhchap_secret, take_events
+from dataplane.backlog import write_backlog
 from dataplane.engine_history import EngineHistory
 from dataplane.generations import GenerationStore
 from dataplane.host import (
@@ -44,8 +47,6 @@ from dataplane.servicer import DataplaneServicer
 from dataplane.start_clean import erase_cards
 
 STALL_SECONDS = 5.0
-# Time allowed at shutdown for disconnecting from the cards, in addition to `drain_timeout_ms`.
-DISCONNECT_SECONDS = 4.0
 GRPC_GRACE_SECONDS = 1.0
 _INSTALLED_KEY_FILE = "/etc/adp/awide-cluster/card.secret"
 _HOST_NQN = "nqn.2014-08.org.nvmexpress:uuid:"
@@ -109,7 +110,7 @@ def _dhchap_secret(config: GatewayConfig, key: str) -> str:
 
 
 async def serve(source: ConfigSource, dataplane: Dataplane, tier: MemoryTierSize) -> None:
-    """Serve until SIGTERM or SIGINT, then let the requests in flight complete and stop the dataplane.
+    """Serve until SIGTERM or SIGINT, then complete the requests in flight, write the backlog, and stop.
 
     Raises:
         HostSetupError: The control socket cannot be bound.
@@ -200,15 +201,22 @@ async def _reload_secrets(dataplane: Dataplane, config: GatewayConfig) -> None:
 
 @asynccontextmanager
 async def _draining(dataplane: Dataplane, timeout_ms: int) -> AsyncIterator[None]:
-    """Stop the dataplane on exit, giving requests in flight `timeout_ms` to finish."""
+    """Stop the dataplane on exit, giving requests in flight `timeout_ms`, and then writing the backlog."""
     try:
         yield
     finally:
+        lost_before = dataplane.counters()["lost_puts"]
+        deadline = Deadline(timeout_ms / 1000 + DISCONNECT_SECONDS)
         try:
-            async with asyncio.timeout(timeout_ms / 1000 + DISCONNECT_SECONDS):
+            async with asyncio.timeout(deadline.remaining()):
+                await asyncio.to_thread(dataplane.close_sessions, timeout_ms)
+            disconnect_seconds = deadline.remaining()  # The backlog has a deadline of its own.
+            await write_backlog(dataplane.counters, lost_before)
+            async with asyncio.timeout(disconnect_seconds):
                 clean = await asyncio.to_thread(dataplane.stop, timeout_ms)
         except TimeoutError:
-            log.error("Shutdown timed out")  # noqa: TRY400 - the traceback says nothing
+            lost = dataplane.counters()["backlog_blocks"]
+            log.error("Shutdown timed out", lost_blocks=lost)  # noqa: TRY400 - the traceback says nothing
             drain_stderr()
             os._exit(1)  # A normal exit would wait for the hung thread.
     log.info("Stopped", clean=clean)
@@ -296,4 +304,6 @@ async def _control_socket(
         yield
     finally:
         await server.stop(GRPC_GRACE_SECONDS)
+        # Remove the path now, because a successor may bind it while the backlog is written.
+        Path(path).unlink(missing_ok=True)  # noqa: ASYNC240 - nothing else runs
         await servicer.close()

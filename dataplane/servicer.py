@@ -151,6 +151,7 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
             memory_tier=cache_pb2.MemoryTier(
                 size_bytes=counters.get("memory_tier_limit_bytes", 0),
                 used_bytes=counters.get("memory_tier_bytes", 0),
+                backlog_bytes=counters.get("backlog_bytes", 0),
                 off_reason=self._memory_tier_off_reason or "",
             ),
             namespace_states=[

@@ -83,6 +83,7 @@ def _memory_tier(gateways: list[Document]) -> Document | None:
     return {
         "size_bytes": sum(tier["size_bytes"] for tier in tiers),
         "used_bytes": sum(tier["used_bytes"] for tier in tiers),
+        "backlog_bytes": sum(tier["backlog_bytes"] for tier in tiers),
         "gateways": len(tiers),
         "gateways_off": len(reasons),
         "off_reasons": sorted(set(reasons)),

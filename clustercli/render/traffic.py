@@ -85,7 +85,12 @@ def _memory_tier_text(tier: Document | None) -> str:
         return "unknown"
     if tier["off_reason"]:
         return "off"
-    return f"{format_bytes(tier['used_bytes'])} of {format_bytes(tier['size_bytes'])}"
+    return f"{format_bytes(tier['used_bytes'])} of {format_bytes(tier['size_bytes'])}{backlog_text(tier)}"
+
+
+def backlog_text(tier: Document) -> str:
+    """Return a suffix with the backlog in a `MemoryTier`, if it has one."""
+    return f" ({format_bytes(tier['backlog_bytes'])} waiting for a drive)" if tier["backlog_bytes"] else ""
 
 
 def eviction_text(usage: Document) -> str:

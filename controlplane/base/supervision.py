@@ -40,6 +40,10 @@ class Supervised(ABC):
         hang_seconds: The process is hung if its liveness probe has not passed for this long.
         max_backoff_seconds: The longest delay before a restart.
         stop_signals: The signals that stop the process, in the order in which they are tried.
+
+    Attributes:
+        stop_seconds: The time that a stop may take while the process passes its liveness probe.
+        returncode: The result of the latest run that has ended, or None if the process could not be reaped.
     """
 
     def __init__(
@@ -50,6 +54,8 @@ class Supervised(ABC):
         self._stop_signals = stop_signals
         self._process: asyncio.subprocess.Process | None = None
         self._hang_deadline = Deadline(0)
+        self.stop_seconds = STOP_SECONDS
+        self.returncode: int | None = 0
 
     @property
     def running(self) -> bool:
@@ -109,13 +115,25 @@ class Supervised(ABC):
         try:
             return await asyncio.shield(reader)
         finally:
-            for number in self._stop_signals:
-                if not reader.done():
-                    self.send_signal(signal.SIGCONT)  # A suspended process cannot handle SIGTERM.
-                    self.send_signal(number)
-                    await asyncio.wait([reader], timeout=STOP_SECONDS)
-            await cancel_and_wait(reader)
-            with suppress(TimeoutError):
-                await asyncio.wait_for(process.wait(), REAP_SECONDS)
-            process._transport.close()  # type: ignore[attr-defined]  # This kills a process that still runs.
-            self._process = None
+            # A server's stop may cancel a restart, and must then wait for the process as the restart would.
+            ending = asyncio.create_task(self._end_process(process, reader))
+            try:
+                await asyncio.shield(ending)
+            finally:
+                await ending
+
+    async def _end_process(self, process: asyncio.subprocess.Process, reader: asyncio.Task[T]) -> None:
+        deadline = Deadline(self.stop_seconds)
+        for number in self._stop_signals:
+            if not reader.done():
+                self.send_signal(signal.SIGCONT)  # A suspended process cannot handle SIGTERM.
+                self.send_signal(number)
+                await asyncio.wait([reader], timeout=STOP_SECONDS)
+            while not reader.done() and not deadline.expired and await self.is_live():
+                await asyncio.wait([reader], timeout=min(STOP_SECONDS, deadline.remaining()))
+        await cancel_and_wait(reader)
+        with suppress(TimeoutError):
+            await asyncio.wait_for(process.wait(), REAP_SECONDS)
+        self.returncode = process.returncode
+        process._transport.close()  # type: ignore[attr-defined]  # This kills a process that still runs.
+        self._process = None

@@ -92,7 +92,9 @@ class ReportBuilder:
             self._moved_before = self._failed_before = 0
         report.progress.blocks_moved = moved - self._moved_before
         report.progress.copies_failed = failed - self._failed_before
-        report.progress.copies_pending = status.counters["prefix_copies_pending"]
+        # The backlog does not belong to the drain, and is never empty under load.
+        pending = status.counters["prefix_copies_pending"]
+        report.progress.copies_pending = max(0, pending - status.counters["backlog_blocks"])
         return report
 
 

@@ -61,6 +61,7 @@ class MemoryTier:
 
     size_bytes: int
     used_bytes: int
+    backlog_bytes: int
     off_reason: Annotated[str, Field(pattern="^[ -~]{0,256}$")]
 
 

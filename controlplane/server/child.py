@@ -13,7 +13,6 @@ from dataclasses import dataclass
 from controlplane.base import child_guard
 from controlplane.base.disk_errors import error_text
 from controlplane.base.logging import get_logger
-from controlplane.base.memory_keeper import WAIT_EVENT
 from controlplane.base.reserved_port import ReservedPort
 from controlplane.base.supervision import Supervised
 from controlplane.base.threads import start_process
@@ -100,6 +99,8 @@ class Child(Supervised):
             with suppress(ValueError):  # The stream drops a line that exceeds its limit.
                 if line := (await stream.readline()).decode(errors="replace").rstrip():
                     last_line = relay(self.name, line)
-                    if last_line.event == WAIT_EVENT:
-                        self._record_answer()
+                    self._observe(last_line)
         return last_line
+
+    def _observe(self, line: LogLine) -> None:
+        """React to a line of the process's output."""

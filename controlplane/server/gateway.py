@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import signal
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -14,9 +15,10 @@ import aiohttp
 import yaml
 
 from akv.v1 import cache_pb2, dataplane_pb2
+from controlplane.base.config.cli import EXIT_CONFIG
 from controlplane.base.files import write_atomically
 from controlplane.base.logging import get_logger
-from controlplane.base.memory_keeper import reap_keepers
+from controlplane.base.memory_keeper import WAIT_EVENT, reap_keepers
 from controlplane.base.programs import python_module
 from controlplane.base.request_errors import RequestError
 from controlplane.base.reserved_port import ReservedPort
@@ -28,9 +30,11 @@ from controlplane.gateway.control import ControlLoop, SourceFactory
 from controlplane.gateway.dataplane import DataplaneClient, DataplaneError
 from controlplane.gateway.reporter import GatewayReporter
 from controlplane.gateway.state import StateDir, StateError
+from controlplane.gateway.stop import LOSS_EVENT, stop_seconds
 from controlplane.health.report_table import ReportTable
 from controlplane.model.plan import GatewayPlan, fixed_plan
 from controlplane.server.child import Child
+from controlplane.server.log import LogLine
 
 log = get_logger("server")
 
@@ -54,6 +58,24 @@ class DataplaneProcess(Child):
         super().__init__("akv-dataplane", port)
         self._command = python_module("dataplane", "--config", config_file)
         self.probes: str | None = None
+        self._reported_loss: str | None = None
+
+    @property
+    def loss(self) -> str | None:
+        """A sentence about the blocks that the end of the latest run has lost, or None if it lost none."""
+        # SIGTERM and a bad configuration end the process only before it serves.
+        if self._reported_loss or self.returncode in (0, EXIT_CONFIG, -signal.SIGTERM):
+            return self._reported_loss
+        return "Any blocks that were waiting for a drive are lost, because the gateway did not stop normally."
+
+    def _observe(self, line: LogLine) -> None:
+        if line.event == WAIT_EVENT:
+            self._record_answer()
+        elif line.event == LOSS_EVENT:
+            # The count includes the writes in flight, which may still complete.
+            self._reported_loss = "Up to {blocks:,} blocks are lost, because {reason}.".format_map(
+                line.fields
+            )
 
     async def is_live(self) -> bool:
         reap_keepers()
@@ -73,6 +95,7 @@ class DataplaneProcess(Child):
         return await until_first(self._serve(), self._wait_hung(_STARTUP_SECONDS))
 
     async def _serve(self) -> str:
+        self._reported_loss = None
         return (await self._execute(self._command)).reason
 
 
@@ -185,6 +208,7 @@ class Gateway:
         write_atomically(self._config_file, header + yaml.safe_dump(settings), 0o644, durable=False)
         self.config = config
         self.dataplane.probes = config.dataplane_probes
+        self.dataplane.stop_seconds = stop_seconds(config.drain_timeout_ms)
 
     async def close(self) -> None:
         await self.client.close()

@@ -8,7 +8,7 @@ import sys
 import threading
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, redirect_stderr, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, get_args
 
 import structlog
@@ -16,6 +16,7 @@ import structlog
 from controlplane.base.logging import LogFormat, LogLevel, configure_logging, get_logger
 from controlplane.base.output import QueuedOutput, queue_stderr, queue_stdout
 from controlplane.gateway.config.schema import GatewayConfig
+from controlplane.gateway.stop import PROGRESS_EVENT
 
 PROGRAM = "akv"
 _MAX_LINE_BYTES = 64 << 10
@@ -46,7 +47,8 @@ def configure_log(
 ) -> None:
     """Apply the gateway's `log_level` and `log_format` to the whole log. The default format is logfmt.
 
-    An automatic server logs into its engines' output, so it shows only its parts' warnings and errors.
+    An automatic server logs into its engines' output, so it shows only its parts' warnings and errors, and
+    the progress of its stop.
     """
     level: LogLevel = _setting(settings, "log_level", get_args(LogLevel)) or "info"
     drop = _drop_parts_info if is_automatic else _drop_routine
@@ -66,7 +68,7 @@ def _setting(settings: Mapping[str, object], key: str, allowed: tuple[str, ...])
 
 
 def _drop_parts_info(logger: Any, level: str, event: Mapping[str, Any]) -> Mapping[str, Any]:
-    if _is_from_a_part(event) and level == "info":
+    if _is_from_a_part(event) and level == "info" and event["event"] != PROGRESS_EVENT:
         raise structlog.DropEvent
     return _drop_routine(logger, level, event)
 
@@ -100,10 +102,12 @@ class LogLine:
     Attributes:
         text: The line as readable text, for a failure reason.
         event: The name of the logged event, or None if the line is not a log record.
+        fields: The event's other fields.
     """
 
     text: str
     event: str | None = None
+    fields: Mapping[str, Any] = field(default_factory=dict)
 
 
 def relay(program: str, line: str) -> LogLine:
@@ -120,7 +124,7 @@ def relay(program: str, line: str) -> LogLine:
     getattr(structlog.get_logger(), level)(event, program=program, **fields)
     details = ", ".join(f"{key}: {value}" for key, value in fields.items() if key != "component")
     text = f"{event} ({details})" if details else event
-    return LogLine(" ".join(text.split()), event)
+    return LogLine(" ".join(text.split()), event, fields)
 
 
 def _parse_event(line: str) -> dict[str, Any] | None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import signal
 import socket
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
@@ -30,7 +31,7 @@ from controlplane.server.gateway import Gateway
 from controlplane.server.health.monitor import monitor, publish_state
 from controlplane.server.health.snapshot import Snapshot
 from controlplane.server.peers.protocol import PEER_PORT
-from controlplane.server.signals import exit_on_stop, signal_events
+from controlplane.server.signals import SignalEvents, exit_on_stop, signal_events
 from controlplane.server.spare import blocked_parts, move_blocked_parts, remove_moved_parts
 
 log = get_logger("server")
@@ -51,10 +52,13 @@ async def serve(
     options: ServerOptions,
     announce: Announce,
     on_stop: Callable[[], None],
-) -> None:
+) -> str | None:
     """Serve until SIGINT or SIGTERM. SIGHUP reloads the gateway's settings, unless stdin is a terminal.
 
     `on_stop` is called as soon as the stop signal arrives.
+
+    Returns:
+        A sentence about the blocks that the stop has lost, or None if it lost none.
 
     Raises:
         ServerError: Startup failed. A single server needs its gateway and at least one card. Any other server
@@ -65,28 +69,33 @@ async def serve(
     """
     paths = options.paths
     remove_moved_parts(paths)  # A killed server may have left them.
-    with signal_events(on_stop) as (stop, reload):
+    loss = None
+    with signal_events(on_stop) as signals:
         try:
-            while not stop.is_set():
+            while not signals.stop.is_set():
                 # The cluster service expects the cards' records in their usual place.
                 if options.mode.serves_api and (error := move_blocked_parts(paths)):
                     log.warning("Starting on a full disk", error=error_text(error), spare=str(paths.spare()))
                 # Fail early on a full disk. Otherwise each card would fail with a less helpful error.
                 require_free_space(paths.card_records)
-                options = await _serve_once(cards, options, announce, stop, reload)
+                options, loss = await _serve_once(cards, options, announce, signals)
         finally:
             remove_moved_parts(paths)
+    return loss
 
 
 async def _serve_once(
     cards: Mapping[CardSpec, DriveAccess],
     options: ServerOptions,
     announce: Announce,
-    stop: asyncio.Event,
-    reload: asyncio.Event,
-) -> ServerOptions:
-    """Serve until `stop` is set or a full disk needs a restart. Return the options, as last reloaded."""
-    # The stack stops the gateway before the cards, so that the stores in flight complete.
+    signals: SignalEvents,
+) -> tuple[ServerOptions, str | None]:
+    """Serve until a stop signal, or until a full disk needs a restart.
+
+    Returns:
+        The options, as last reloaded, and the dataplane's `loss`.
+    """
+    # The stack stops the gateway before the cards, so that the gateway can write its backlog.
     async with AsyncExitStack() as stack:
         if cards:
             serials = [*options.held_serials, *(card.serial for card in cards)]
@@ -104,25 +113,38 @@ async def _serve_once(
         # The marker stops after the gateway, which may save a clear until then.
         tasks = _start(stack, [server.clear_marker.run()] if options.mark_unused else [])
         tasks += _start(stack, (card.keep_running() for card in server.cards))
-        tasks += _start(stack, [_run_gateway(server, reload)])
+        tasks += _start(stack, [_forward_repeated_stops(server, signals.repeated_stop)])
+        tasks += _start(stack, [_run_gateway(server, signals.reload)])
         if server.mode.serves_api and (gateway := server.gateway):
             tasks += _start(stack, [gateway.collect_reports(), server.wear.run(server.usage)])
             await stack.enter_async_context(serve_api(server, gateway))
         if server.discovery and server.gateway:
             tasks += _start(stack, [server.discovery.run(server.gateway)])
         stack.callback(server.endpoint.stopping.set)
-        await until_first(stop.wait(), _announce_and_monitor(server, announce), _raise_crash(tasks))
-        if stop.is_set() and server.mode.serves_api and server.gateway:
-            await _print_summary(server.gateway)
-    return replace(options, settings=server.settings)
+        await until_first(signals.stop.wait(), _announce_and_monitor(server, announce), _raise_crash(tasks))
+        gateway = server.gateway
+        if signals.stop.is_set() and server.mode.serves_api and gateway:
+            await _print_summary(gateway)
+    return replace(options, settings=server.settings), gateway.dataplane.loss if gateway else None
+
+
+async def _forward_repeated_stops(server: Server, repeated_stop: asyncio.Event) -> None:
+    """Pass further stop signals to the dataplane, which then discards its backlog."""
+    await server.endpoint.stopping.wait()
+    while await take_event(repeated_stop, None):
+        if server.gateway:
+            server.gateway.dataplane.send_signal(signal.SIGTERM)
 
 
 async def _print_summary(gateway: Gateway) -> None:
     """Print the restored tokens, the saved prefill and the stored bytes, if an engine has had a prompt."""
-    total = (await gateway.traffic()).cluster.total
+    traffic = await gateway.traffic()
+    total = traffic.cluster.total
     if total.prompt_tokens:
         saved = saving_text(total.saved_prefill_seconds if total.HasField("saved_prefill_seconds") else None)
-        stored = format_bytes(total.written_bytes)
+        # The stop writes the backlog next, and reports any part that it loses.
+        backlog_bytes = sum(report.memory_tier.backlog_bytes for report in traffic.gateways)
+        stored = format_bytes(total.written_bytes + backlog_bytes)
         print(
             f"akv: restored {total.restored_tokens:,} tokens, saved {saved}, and stored {stored}", flush=True
         )

@@ -13,10 +13,18 @@ import signal
 import termios
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
+from typing import NamedTuple
 
 import psutil
 
 from controlplane.base.output import drain_stderr
+
+
+class SignalEvents(NamedTuple):
+    stop: asyncio.Event
+    repeated_stop: asyncio.Event
+    reload: asyncio.Event
 
 
 def exit_on_stop(code: int) -> None:
@@ -39,22 +47,25 @@ def exit_on_stop(code: int) -> None:
 
 
 @contextmanager
-def signal_events(on_stop: Callable[[], None]) -> Iterator[tuple[asyncio.Event, asyncio.Event]]:
-    """Yield the events that request a stop and a reload. Afterwards, the process ignores the signals."""
+def signal_events(on_stop: Callable[[], None]) -> Iterator[SignalEvents]:
+    """Yield the events that the signals set. Afterwards, the process ignores the signals."""
     loop = asyncio.get_running_loop()
-    stop = asyncio.Event()
-    reload = asyncio.Event()
+    events = SignalEvents(asyncio.Event(), asyncio.Event(), asyncio.Event())
 
-    def request_stop() -> None:
-        stop.set()
+    def request_stop(number: int) -> None:
+        # After the terminal has closed, nobody would see what an interrupted stop has lost.
+        if events.stop.is_set() and number != signal.SIGHUP:
+            events.repeated_stop.set()
+        events.stop.set()
         on_stop()
 
-    handlers = {signal.SIGHUP: reload.set} | dict.fromkeys(_stop_signals(), request_stop)
+    handlers: dict[int, Callable[[], None]] = {signal.SIGHUP: events.reload.set}
+    handlers |= {number: partial(request_stop, number) for number in _stop_signals()}
     for number, handler in handlers.items():
         loop.add_signal_handler(number, handler)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, handlers)
     try:
-        yield stop, reload
+        yield events
     finally:
         for number in handlers:
             loop.remove_signal_handler(number)

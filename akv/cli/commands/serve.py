@@ -473,10 +473,12 @@ def _run_server(
             plan = choose()
         on_start = require_a_card if automatic else announce
         drives, mark_unused = _access_drives(plan.cards, user, plan.options)
-        run_grpc_loop(
+        loss = run_grpc_loop(
             service.serve(drives, replace(plan.options, mark_unused=mark_unused), on_start, on_stop)
         )
-    if not automatic:
+    if loss:
+        print(f"{'akv:' if automatic else 'Stopped.'} {loss}")
+    elif not automatic:
         print("Stopped. The drives keep their blocks.")
 
 

@@ -264,9 +264,14 @@ class LocalCluster:
             gateway.close()
         for host in self.hosts:
             host.close()
+        for card in self.cards:
+            card.resume()
         # Stop in parallel. If etcd members stopped one by one, the last members would wait for a lost quorum.
+        # The cards come last, because the gateways write their backlogs to them.
+        others = [process for process in self.processes if process not in self.cards]
         with ThreadPoolExecutor(len(self.processes) or 1) as pool:
-            list(pool.map(Process.stop, self.processes))
+            list(pool.map(Process.stop, others))
+            list(pool.map(Process.stop, self.cards))
 
     def _static_plan(self, num_dbs: int) -> plan_pb2.Plan:
         cards = (

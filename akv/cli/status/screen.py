@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from clustercli.render.health import fill, notices
 from clustercli.render.traffic import (
     Document,
+    backlog_text,
     eviction_text,
     milliseconds_text,
     peer_text,
@@ -67,7 +68,7 @@ def _fill(cards: list[Document]) -> str:
 def _memory_tier(tier: Document | None) -> str:
     if tier is None:
         return "unknown"
-    use = f"{format_bytes(tier['used_bytes'])} of {format_bytes(tier['size_bytes'])} used"
+    use = f"{format_bytes(tier['used_bytes'])} of {format_bytes(tier['size_bytes'])} used{backlog_text(tier)}"
     if not tier["gateways_off"]:
         return use if tier["gateways"] == 1 else f"{use}, on {tier['gateways']} gateways"
     # Further reasons are listed with --json.

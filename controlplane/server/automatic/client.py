@@ -19,6 +19,7 @@ from controlplane.gateway.server_paths import ServerPaths, connection_error, is_
 from controlplane.server.account import prepare_state, state_errors
 from controlplane.server.automatic.protocol import (
     STOP_SECONDS,
+    WAITING_TEXT,
     Message,
     is_same_user,
     receive,
@@ -58,6 +59,7 @@ def ensure_server(paths: ServerPaths, command: Sequence[str], drives: Sequence[P
         ServerError: The server cannot start. Its own error has been written to this process's stderr.
     """
     deadline = None
+    is_waiting = False
     while not join_server(paths) and not is_serving(paths):
         if deadline is None:
             _prepare_directories(paths, drives)
@@ -65,6 +67,10 @@ def ensure_server(paths: ServerPaths, command: Sequence[str], drives: Sequence[P
         lock = _try_lock(paths)
         if lock is not None and _start(paths, lock, command):
             return True
+        if not is_waiting and _is_marked_stopping(paths):
+            print(WAITING_TEXT, file=sys.stderr, flush=True)
+            is_waiting = True
+            deadline = Deadline(STOP_SECONDS + _EXPLICIT_START_SECONDS)
         if deadline.expired:
             return False
         time.sleep(_POLL_SECONDS)
@@ -105,10 +111,11 @@ def lock_directory(paths: ServerPaths) -> int | None:
     is_waiting = False
     while (lock := _try_lock(paths)) is None:
         if not is_waiting and _is_marked_stopping(paths):
-            print("akv: waiting for the previous server to stop", file=sys.stderr, flush=True)
+            print(WAITING_TEXT, file=sys.stderr, flush=True)
             is_waiting = True
             deadline = Deadline(STOP_SECONDS)
         if connection := _connect(paths):
+            print(WAITING_TEXT, file=sys.stderr, flush=True)
             with connection, suppress(OSError):
                 connection.settimeout(2 * STOP_SECONDS)
                 send(connection, Message.TAKE_OVER)

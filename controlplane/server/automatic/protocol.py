@@ -15,8 +15,10 @@ from pathlib import Path
 from controlplane.base.unix_sockets import peer_process
 from controlplane.server.automatic import watcher
 
-# The supervisor kills a server that has not stopped within this time.
-STOP_SECONDS = 60.0
+# The supervisor kills a server that has not stopped within this time, which covers the stop of the dataplane
+# (`controlplane.gateway.stop`) and then that of the cards.
+STOP_SECONDS = 120.0
+WAITING_TEXT = "akv: waiting for the previous server to stop"
 _LOCK_SECONDS = 60.0
 
 

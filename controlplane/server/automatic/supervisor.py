@@ -22,6 +22,7 @@ from controlplane.base.backoff import Deadline
 from controlplane.gateway.server_paths import SPARE_PARENT
 from controlplane.server.automatic.protocol import (
     STOP_SECONDS,
+    WAITING_TEXT,
     Message,
     has_engines,
     is_same_user,
@@ -125,6 +126,8 @@ class Supervisor:
         if message is Message.JOIN and descriptor is not None:
             self._stderr_of[connection] = descriptor
             self._waiting.add(connection)
+            if self._stop_deadline is not None:
+                self._tell_engines(WAITING_TEXT.encode())
             return
         self._selector.unregister(connection)
         if message is Message.TAKE_OVER and self._successor is None:

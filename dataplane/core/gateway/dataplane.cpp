@@ -298,11 +298,10 @@ void Dataplane::wait_no_sessions(std::chrono::milliseconds timeout) const {
     std::this_thread::sleep_for(kWaitStep);
 }
 
-bool Dataplane::stop(std::chrono::milliseconds timeout) {
-  if (threads_.empty()) return true;
+bool Dataplane::close_sessions(std::chrono::milliseconds timeout) {
+  if (sessions_closed_) return *sessions_closed_;
   // Unlink the path first, because another gateway may bind it as soon as the listener has closed.
   ::unlink(config_.client_socket.c_str());
-  bool clean = true;
   try {
     run_on_all_workers(
         [this](Worker& worker) {
@@ -312,11 +311,17 @@ bool Dataplane::stop(std::chrono::milliseconds timeout) {
         kWorkerTimeout);
     wait_no_sessions(timeout);
     run_on_all_workers([](Worker& worker) { worker.close_sessions(); }, kWorkerTimeout);
-    clean = cards_->stop(config_.limits.io_timeout + kWorkerTimeout);
+    sessions_closed_ = true;
   } catch (const std::runtime_error& failure) {
     log_event(Level::error, "stop_incomplete", {{"reason", std::string_view(failure.what())}});
-    clean = false;
+    sessions_closed_ = false;
   }
+  return *sessions_closed_;
+}
+
+bool Dataplane::stop(std::chrono::milliseconds timeout) {
+  if (threads_.empty()) return true;
+  const bool clean = close_sessions(timeout) && cards_->stop(config_.limits.io_timeout + kWorkerTimeout);
   join();
   return clean;
 }

@@ -63,7 +63,8 @@ struct CardView {
   bool needs_erase{false};
 };
 
-// Call start() and stop() once each, and heartbeat() from one thread. The other methods are thread-safe.
+// Call start(), optionally close_sessions(), and stop() in this order, and heartbeat() from one thread. The
+// other methods are thread-safe.
 class Dataplane {
  public:
   // Binds the sockets. Throws ListenError, or std::invalid_argument for a bad configuration.
@@ -116,9 +117,13 @@ class Dataplane {
   // Returns how long a worker has left the previous heartbeat unanswered. If all workers have answered, sends
   // the next heartbeat and returns zero. Never blocks.
   std::chrono::nanoseconds heartbeat();
-  // Waits up to `timeout` for outstanding requests, then stops the dataplane. Returns false if buffers were
-  // still in use by a card, or a worker did not respond. Cards and workers have their own timeouts, so the
-  // call can take longer than `timeout`.
+  // Stops listening, waits up to `timeout` for outstanding requests, and closes the sessions. The workers
+  // keep writing the backlog. Returns false if a worker did not respond. Further calls only repeat the
+  // result.
+  bool close_sessions(std::chrono::milliseconds timeout);
+  // Calls close_sessions(), and stops the dataplane, which discards the backlog. Returns false if buffers
+  // were still in use by a card, or a worker did not respond. Cards and workers have their own timeouts, so
+  // the call can take longer than `timeout`.
   bool stop(std::chrono::milliseconds timeout);
 
   [[nodiscard]] NamespaceTable& namespaces() noexcept { return shared_.namespaces; }
@@ -145,6 +150,7 @@ class Dataplane {
   std::vector<std::unique_ptr<Listener>> listeners_;  // used only by worker 0
   std::size_t next_worker_{0};                        // used only by worker 0
   std::vector<std::thread> threads_;
+  std::optional<bool> sessions_closed_;  // the result of close_sessions()
   TimePoint heartbeat_sent_;
   std::atomic<std::size_t> heartbeats_pending_{0};
   mutable std::mutex plan_mutex_;

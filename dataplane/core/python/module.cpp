@@ -182,6 +182,11 @@ double heartbeat(Dataplane& dataplane) {
   return std::chrono::duration<double>(dataplane.heartbeat()).count();
 }
 
+bool close_sessions(Dataplane& dataplane, std::uint32_t timeout_ms) {
+  const nb::gil_scoped_release unlocked;
+  return dataplane.close_sessions(std::chrono::milliseconds(timeout_ms));
+}
+
 bool stop(Dataplane& dataplane, std::uint32_t timeout_ms) {
   const nb::gil_scoped_release unlocked;
   return dataplane.stop(std::chrono::milliseconds(timeout_ms));
@@ -334,6 +339,7 @@ void bind_dataplane(nb::module_& module) {
       .def("start_memory_keeper", &Dataplane::start_memory_keeper)
       .def("erase_some", &Dataplane::erase_some, "serial"_a, nb::call_guard<nb::gil_scoped_release>())
       .def("heartbeat", &heartbeat)
+      .def("close_sessions", &close_sessions, "timeout_ms"_a)
       .def("stop", &stop, "timeout_ms"_a);
 }
 

@@ -258,9 +258,9 @@ podSecurityContext:
   fsGroupChangePolicy: OnRootMismatch
 # Further fields of the pod, such as runtimeClassName or hostAliases.
 podSpec:
-  # The engine stops first, and the dataplane then needs up to 10 s. Linux may need minutes more to free a
-  # memory tier of terabytes, but a kill during that time loses nothing.
-  terminationGracePeriodSeconds: 60
+  # The engine stops first, in up to 40 s, and the dataplane then needs up to 75 s to write its backlog and exit.
+  # Linux may need minutes more to free a memory tier of terabytes, but a kill during that time loses nothing.
+  terminationGracePeriodSeconds: 150
 initContainers: []
 extraContainers: []
 volumes: []

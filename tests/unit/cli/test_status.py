@@ -101,6 +101,9 @@ def test_reads_from_peers_are_shown_only_on_a_server_with_peers() -> None:
 
 
 TIER = cache_pb2.ConnectedGateway(memory_tier=cache_pb2.MemoryTier(size_bytes=2 * TIB, used_bytes=TIB))
+BACKLOG = cache_pb2.ConnectedGateway(
+    memory_tier=cache_pb2.MemoryTier(size_bytes=2 * TIB, used_bytes=TIB, backlog_bytes=TIB // 2)
+)
 NO_TIER = cache_pb2.ConnectedGateway(memory_tier=cache_pb2.MemoryTier(off_reason="the reason"))
 
 
@@ -108,6 +111,7 @@ NO_TIER = cache_pb2.ConnectedGateway(memory_tier=cache_pb2.MemoryTier(off_reason
     ("gateways", "expected"),
     [
         ([TIER], "1 TiB of 2 TiB used"),
+        ([BACKLOG, BACKLOG], "2 TiB of 4 TiB used (1 TiB waiting for a drive), on 2 gateways"),
         ([NO_TIER], "off: the reason"),
         ([TIER, TIER], "2 TiB of 4 TiB used, on 2 gateways"),
         ([TIER, NO_TIER], "1 TiB of 2 TiB used; off on 1 of 2 gateways: the reason"),

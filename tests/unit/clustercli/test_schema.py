@@ -141,6 +141,7 @@ TYPES = {
     "saturated": "bool",
     "memory_tier": "object",
     "size_bytes": "int",
+    "backlog_bytes": "int",
     "off_reason": "str",
     "peers": "list of object",
     "address": "str",

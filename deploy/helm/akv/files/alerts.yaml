@@ -182,6 +182,8 @@ groups:
           description: >-
             Group `xkv_gateway_lost_puts_total` by `reason`. For `no_space`, look for the alarm `drive-full`,
             or turn on eviction in a hardware card. For `timeout` or `deadline`, add a card or bandwidth.
+            With `backlog_full` or `behind_gap`, no card need have failed: the engines store faster than the
+            drives write, or memory is short. Blocks still hit while they are in memory. Add drives or memory.
           runbook: docs/reference/alarms.md#akvwriteslost
 
       - alert: AkvSlowLookups

@@ -54,7 +54,7 @@ spec:
   {{- end }}
   # The group lets the server read its Secrets. Kubernetes applies no fsGroup to host paths.
   securityContext: {fsGroup: 10001, fsGroupChangePolicy: OnRootMismatch}
-  # Freeing a memory tier of terabytes takes minutes.
+  # The stop takes up to two minutes, and freeing a memory tier of terabytes then takes minutes more.
   terminationGracePeriodSeconds: 600
   tolerations: [{operator: Exists}]
   initContainers:
