@@ -128,6 +128,30 @@ def test_card_gets_no_memory_of_an_encrypted_namespace(rig: Rig, is_encrypted: b
     assert card.stats()["stores_local"] == (0 if is_encrypted else 1)
 
 
+@pytest.mark.usefixtures("steady_memory")
+@pytest.mark.parametrize("is_encrypted", [False, True])
+def test_backlog_is_written_locally_from_the_gateways_own_memory(rig: Rig, is_encrypted: bool) -> None:
+    card = rig.card(rig.files(1), f"--max-value={MAX_VALUE}", capacity=CAPACITY)
+    settings = {
+        "namespace_secrets": write_secrets(rig.directory),
+        "namespaces": {ALICE.name: {"encrypt": is_encrypted}},
+    }
+    gateway = rig.gateway(card, memory_tier_size=32 * MIB, **settings)
+    client = rig.client(gateway, ALICE, secret=ALICE.secret, immutable_values=True)
+    gateway.wait_for_memory_pages(30 * MIB)
+    # The last length is stored in fragments.
+    lengths = dict(zip(random_keys(3), (THRESHOLD, 3 * THRESHOLD + 513, 3 * MAX_VALUE + 777), strict=True))
+    values = [ALICE.value(key, length) for key, length in lengths.items()]
+    request = client.submit_put(list(lengths), values, anchor="prompt", memory_only=True)
+    assert request.result() == [Status.NOT_STORED] * 3
+    assert request.memory_keys == b"\1" * 3
+    gateway.wait_counter("stored", 3)
+    assert metric(gateway, card, "local_written_bytes_total") >= sum(lengths.values())
+
+    reader = rig.client(rig.gateway(card, **settings), ALICE, secret=ALICE.secret)
+    assert all(hits(reader, ALICE, key, canary_buffer(reader, length)) for key, length in lengths.items())
+
+
 @pytest.mark.parametrize(
     ("launcher", "state", "local"), [("bench.without_io_uring", "on", 1), ("bench.as_remote", "remote", 0)]
 )

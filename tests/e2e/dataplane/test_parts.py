@@ -12,6 +12,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 
 import pytest
+from akv_client import connect
 from akv_client.connector_options import ConnectorOptions
 from akv_client.identity.keys import part_key
 from akv_client.transfer.block_store import BlockStore
@@ -194,6 +195,33 @@ def test_hybrid_chats_behind_a_system_prompt_spread_and_stay_whole_while_a_card_
     assert amplification <= 1.25
     assert max(losses) <= 0.2
     assert sum(losses) == pytest.approx(1, abs=0.02), "only a last turn that races with a change may be split"
+
+
+@pytest.mark.usefixtures("steady_memory")
+def test_backlog_keeps_each_dialog_of_a_hybrid_model_whole_on_one_card() -> None:
+    dialogs = [prompt[:8] for prompt in generate_chats(40).last_turns]
+    with (
+        LocalCluster(cards=4, gateways=2, settings=SETTINGS | {"memory_tier_size": 256 * MIB}) as cluster,
+        run_engine(cluster, 2, HYBRID) as engine,
+    ):
+        clients = [store.client for store, _ in engine.ranks]
+        cluster.wait_until(
+            lambda: all(client.stats()["memory_tier_ready_bytes"] > 200 * MIB for client in clients), "pages"
+        )
+        engine.extend([dialog[:end] for end in (2, 5, 8) for dialog in dialogs])
+        wait_for_copies(cluster, engine)
+        for counters in (client.stats() for client in clients):
+            assert counters["prefix_blocks_copied"] == counters["puts"] > 0
+
+        keys = [list(engine.sizes(dialog)) for dialog in dialogs]
+        with connect(cluster.gateway.socket, namespace="chat", timeout=120) as without_tier:
+            assert all(all(without_tier.exists(each)) for each in keys)
+            cluster.cards[0].kill()
+            cluster.wait_active()
+            assert {frozenset(without_tier.exists(each)) for each in keys} == {
+                frozenset([True]),
+                frozenset([False]),
+            }
 
 
 def overlapping_chats(count: int, turns: int, active: int) -> list[Prompt]:

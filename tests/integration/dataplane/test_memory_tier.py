@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Iterator
+from concurrent.futures import Future
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -14,8 +15,8 @@ from akv_client import Client, Status
 from akv_client.connector_options import ConnectorOptions
 from akv_client.identity.keys import part_key
 from akv_client.transfer.block_store import BlockStore
-from akv_client.transfer.card_queue import Outcome
 from akv_client.transfer.parts import Part
+from akv_client.transfer.writer import StoreResult
 from akv_client.values import MEMORY_CARD
 
 from tests.support.blocks import KIB, MIB, count_hits, random_keys, store_blocks
@@ -131,7 +132,7 @@ def test_large_request_is_spread_over_the_workers(store: BlockStore, gateway: Da
 
 
 def test_recomputed_blocks_enter_memory_without_a_transfer_to_the_card(
-    store: BlockStore, other: Client, card: Card
+    store: BlockStore, gateway: Dataplane, other: Client, card: Card
 ) -> None:
     prompt = Prompt()
     assert other.put(prompt.keys, list(prompt.blocks.values())) == [Status.OK] * 4
@@ -141,23 +142,58 @@ def test_recomputed_blocks_enter_memory_without_a_transfer_to_the_card(
     assert store.run(store.store_parts(prompt.hashes, prompt.parts)).complete
     assert prompt.is_in_memory(store)
     assert count_hits(store.client, prompt.blocks) == 4
+    gateway.wait_counter("backlog_blocks", 0)
     assert card.hits() == 0
 
 
-def test_shed_store_enters_memory_unacknowledged_and_reaches_the_card_later(
-    store: BlockStore, other: Client, card: Card
+def test_stores_hit_at_once_in_few_requests_and_reach_a_hung_card_later(
+    store: BlockStore, gateway: Dataplane, other: Client, card: Card
+) -> None:
+    prompt = Prompt(8)
+    [(name, part)] = prompt.parts.items()
+
+    async def store_block_by_block() -> list[Future[StoreResult]]:
+        return [
+            store.submit(store.store_parts(prompt.hashes[: at + 1], {name: Part({at: block})}))
+            for at, block in part.blocks.items()
+        ]
+
+    card.suspend()
+    try:
+        assert all(each.result(DEFAULT_TIMEOUT).complete for each in store.run(store_block_by_block()))
+        assert prompt.is_in_memory(store)
+        assert gateway.counter("backlog_blocks") == 8
+    finally:
+        card.resume()
+    assert len(store.stats.drain()["store_seconds"]) == 2, "the waiting stores share a request"
+    gateway.wait_counter("backlog_blocks", 0)
+    assert count_hits(other, prompt.blocks) == 8
+
+
+def test_store_that_the_tier_cannot_take_is_written_through(
+    card: Card, other: Client, secret_file: Path, tmp_path: Path
 ) -> None:
     prompt = Prompt()
+    with start_gateway(tmp_path, memory_tier_size=MIB) as tiny:  # The tier's pages have 2 MiB.
+        tiny.apply([TestCard.of(card)])
+        options = ConnectorOptions(str(tiny.client_socket), secret_file=str(secret_file), io_timeout=60)
+        with closing(BlockStore(options, 4 * MIB)) as store:
+            wait_until(lambda: store.client.has_backlog and store.available, "the connection")
+            assert store.run(store.store_parts(prompt.hashes, prompt.parts)).complete
+            assert count_hits(other, prompt.blocks) == 4
+        assert (tiny.counter("stored"), tiny.counter("prefix_blocks_copied")) == (4, 0)
 
-    async def shed() -> None:
-        store.shed_stores()
 
-    card.fault("exist", "delay", "ms=300")
-    result = store.submit(store.store_parts(prompt.hashes, prompt.parts))
-    store.run(shed())
-    assert result.result(DEFAULT_TIMEOUT)[:2] == (Outcome.SHED, 0)
-    assert prompt.is_in_memory(store)
-    wait_until(lambda: count_hits(other, prompt.blocks) == 4, "the card to get the blocks")
+@pytest.mark.parametrize("allow_gaps", [False, True])
+def test_store_behind_a_missing_block_reaches_the_card_only_if_gaps_are_allowed(
+    store: BlockStore, gateway: Dataplane, other: Client, allow_gaps: bool
+) -> None:
+    prompt = Prompt()
+    parts = {name: Part({at: part.blocks[at] for at in (2, 3)}) for name, part in prompt.parts.items()}
+    result = store.run(store.store_parts(prompt.hashes, parts, allow_gaps=allow_gaps))
+    assert (result.complete, result.behind_gap) == (True, allow_gaps)
+    gateway.wait_counter("backlog_blocks", 0)
+    assert other.exists(prompt.keys) == [False, False, allow_gaps, allow_gaps]
 
 
 @pytest.mark.parametrize("trailing", [False, True])

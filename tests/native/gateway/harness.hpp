@@ -264,7 +264,8 @@ class Harness : private CryptoInit {
       for (ScriptedQueue& card : cards.queues)
         card.drain();
       return worker.idle() && shared.sessions.load() == 0 && shared.prefix_copies.load() == 0 &&
-             shared.arena->used() == 0 && shared.inline_memory->used() == 0 && shared.regions->used() == 0;
+             shared.backlog.keys->used() == 0 && shared.arena->used() == 0 &&
+             shared.inline_memory->used() == 0 && shared.regions->used() == 0;
     });
   }
 

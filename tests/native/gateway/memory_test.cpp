@@ -1,52 +1,11 @@
 // The memory tier in front of the cards: its independence of them, and its consistency with them.
 #include <gtest/gtest.h>
 
-#include "gateway/fixtures.hpp"
+#include "gateway/memory_fixture.hpp"
 #include "memory/reclaim.hpp"
 
 namespace akv::gateway::test {
 namespace {
-
-// The fixture's own client may change values, and `connector` has promised not to.
-class GatewayMemory : public GatewayBlock {
- protected:
-  explicit GatewayMemory(bool shares_cards = false) : GatewayBlock(memory_limits(shares_cards)) {}
-
-  static Limits memory_limits(bool shares_cards) {
-    Limits limits = test_limits();
-    limits.has_memory_tier = true;
-    limits.shares_cards = shares_cards;
-    limits.refresh_interval = {};
-    return limits;
-  }
-  void SetUp() override {
-    GatewayBlock::SetUp();
-    ASSERT_TRUE(connector.hello(0, "default", wire::kFeatureImmutableValues));
-    memory::Tier& tier = *harness.shared.memory_tier;
-    tier.set_capacity(kTierBytes);
-    ASSERT_TRUE(harness.run_until([&] { return tier.ready_bytes() == kTierBytes; }));
-  }
-
-  bool connector_reads(const Keys& keys) {
-    return connector.call(inline_get(keys, kLength, 1))->values() == values_of(keys, kLength);
-  }
-  // Returns the last byte of a lookup's reply, which has a bit for each key in memory.
-  unsigned in_memory(const Keys& keys) {
-    return std::to_integer<unsigned>(connector.call(keys_frame(Opcode::exists, keys, 1))->body.back());
-  }
-  void empty_tier(const Keys& keys) {
-    const kv::KeyDeriver deriver("default", {}, kNumDbs);
-    for (const unsigned number : keys) {
-      kv::EngineKey key;
-      std::ranges::copy(key_of(number), key.begin());
-      harness.shared.memory_tier->invalidate(deriver.value_key(key));
-    }
-  }
-  std::uint64_t memory_hits() { return harness.counter(Counter::memory_hits); }
-
-  static constexpr std::uint64_t kTierBytes = 4U << 20U;
-  TestClient connector{harness};
-};
 
 class GatewayMemoryOfSharedCards : public GatewayMemory {
  protected:
@@ -137,16 +96,6 @@ TEST_F(GatewayMemory, MemoryOnlyPutTouchesNoCardAndIsNotAcknowledged) {
   EXPECT_TRUE(connector_reads({1, 2}));
   EXPECT_EQ(commands(card::IoOp::store), 0);
   EXPECT_EQ(harness.counter(Counter::puts), 0U);
-}
-
-TEST_F(GatewayMemory, AnchoredMemoryOnlyPutReachesTheCardLater) {
-  queue().hold = true;
-  const Bytes put = with_status(inline_put({1, 2}, kLength, 1, {9}), wire::kMemoryOnly | wire::kAnchored);
-  EXPECT_EQ(connector.call(put)->entry(0), EntryStatus::not_stored);
-  queue().resume();
-  ASSERT_TRUE(harness.run_until([&] { return harness.counter(Counter::prefix_blocks_copied) == 2; }));
-  empty_tier({1, 2});
-  EXPECT_TRUE(connector_reads({1, 2}));
 }
 
 TEST_F(GatewayMemory, CopyFromAPeerWaitsInTheTierAndNotOnTheHeap) {
