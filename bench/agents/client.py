@@ -25,6 +25,7 @@ _SECONDS_PER_FOUND_KEY = 6e-6
 _TRANSFER_LATENCY = 0.0003
 # A gateway times out shortly before its client does, and returns the values that have arrived.
 _GATEWAY_TIMEOUT_FRACTION = 0.9
+_BACKLOG_POLL_SECONDS = 0.001
 
 
 class Call(Generic[_T]):
@@ -60,6 +61,7 @@ class SimulatedClient:
     def __init__(self, clock: Clock, gateway: Gateway) -> None:
         self.on_completion: Callable[[], None] = lambda: None
         self.has_memory_tier = bool(gateway.memory.capacity)
+        self.has_backlog = self.has_memory_tier
         self._clock = clock
         self._gateway = gateway
         self._cards = gateway.cards
@@ -73,16 +75,17 @@ class SimulatedClient:
     ) -> Call[list[bool]]:
         if not anchor:
             return self._lookup(list(map(self._is_stored, keys)), keys)
-        holders = list(map(self._gateway.own_holder, keys))
-        call = self._locate(list(map(bool, holders)), holders, bytes(len(keys)))
-        if card := self._gateway.own_holder(anchor):
-            call.card = card.id
-            card.contents.look_up(keys)
+        call: Call[list[bool]] = Call()
+        self._look_up_on_card(call, keys, anchor, self._clock.now + _GATEWAY_TIMEOUT_FRACTION * timeout)
         return call
 
-    def submit_anchor(self, hashes: Sequence[bytes], *, timeout: float, extend: bool = False) -> Call[bool]:
+    def submit_anchor(
+        self, hashes: Sequence[bytes], *, timeout: float, extend: bool = False, memory_only: bool = False
+    ) -> Call[bool]:
         self._gateway.anchor(hashes)
-        return self._locate(True, [], b"")
+        if memory_only and extend:
+            self._gateway.backlog.extend_dialog(hashes[0], hashes[-1])
+        return self._locate(Call(), True, [], b"")
 
     def submit_get(
         self, keys: Sequence[bytes], buffers: Sequence[Block], *, timeout: float, keep_copy: bool = True
@@ -95,6 +98,7 @@ class SimulatedClient:
         def on_end(route: Route, count: int) -> None:
             arrived = parts.pop(route)[:count]
             results.update((key, GetResult(Status.OK, self._cards.values[key].size)) for key in arrived)
+            gateway.backlog.end_read(route, count)
             if route is not gateway.memory_reads:
                 gateway.fill_memory(arrived)
                 if keep_copy and gateway.has_peers:
@@ -105,6 +109,7 @@ class SimulatedClient:
         if not parts:
             self._finish_after(_TRANSFER_LATENCY, call, list(results.values()))
         for route, part in list(parts.items()):
+            gateway.backlog.begin_read(route)
             self._transfer(route, part, timeout, partial(on_end, route))
         return call
 
@@ -115,7 +120,7 @@ class SimulatedClient:
         prefix: Sequence[bytes] = (),
         *,
         timeout: float,
-        anchor: bytes | None = None,
+        anchor: bytes,
         trailing: bool = False,
         memory_only: bool = False,
     ) -> Call[list[Status]]:
@@ -123,9 +128,9 @@ class SimulatedClient:
         for key, buffer in zip(keys, buffers, strict=True):
             self._cards.values[key] = Value(block_size(buffer), None if trailing else parent, trailing)
             parent = key
-        card = self._gateway.own_holder(anchor) if anchor else None
         if memory_only:
-            return self._put_into_memory(keys, card, timeout)
+            return self._write_back(keys, prefix, anchor, timeout, trailing=trailing)
+        card = self._gateway.own_holder(anchor)
         assert card, "a connector anchors a prompt before it stores the prompt"
         return self._write_through(keys, card, timeout)
 
@@ -166,14 +171,31 @@ class SimulatedClient:
         memory.look_up(keys)
         for card in set(filter(None, holders)):
             card.contents.look_up(keys)
-        call = self._locate(value, holders, in_memory)
+        call = self._locate(Call(), value, holders, in_memory)
         if self.has_memory_tier:
             call.memory_keys = in_memory
         return call
 
-    def _locate(self, value: _T, holders: Sequence[Card | None], in_memory: bytes) -> Call[_T]:
-        """Return a lookup's call, which names the farthest source of its keys."""
-        call: Call[_T] = Call()
+    def _look_up_on_card(
+        self, call: Call[list[bool]], keys: Sequence[bytes], anchor: bytes, deadline: float
+    ) -> None:
+        """Search the own cards, once none of the keys is in the backlog."""
+        if not any(map(self._gateway.memory.is_claimed, keys)):
+            holders = list(map(self._gateway.own_holder, keys))
+            self._locate(call, list(map(bool, holders)), holders, bytes(len(keys)))
+            if card := self._gateway.own_holder(anchor):
+                call.card = card.id
+                card.contents.look_up(keys)
+        elif self._clock.now < deadline:
+            retry = partial(self._look_up_on_card, call, keys, anchor, deadline)
+            self._clock.call_later(_BACKLOG_POLL_SECONDS, retry)
+        else:
+            self._finish_after(0, call, [False] * len(keys))
+
+    def _locate(
+        self, call: Call[_T], value: _T, holders: Sequence[Card | None], in_memory: bytes
+    ) -> Call[_T]:
+        """Complete and return a lookup's call, which names the farthest source of its keys."""
         own = self._gateway.own
         places = list(zip(holders, in_memory, strict=True))
         on_cards = [card for card, is_in_memory in places if card and not is_in_memory]
@@ -203,18 +225,19 @@ class SimulatedClient:
         self._transfer(self._gateway.writes[card], keys, timeout, on_end)
         return call
 
-    def _put_into_memory(
-        self, keys: Sequence[bytes], card: Card | None, timeout: float
+    def _write_back(
+        self, keys: Sequence[bytes], prefix: Sequence[bytes], anchor: bytes, timeout: float, *, trailing: bool
     ) -> Call[list[Status]]:
-        """Copy values into the memory tier, from which the gateway later writes them to `card`, if given."""
         call: Call[list[Status]] = Call()
 
         def on_end(count: int) -> None:
-            self._gateway.fill_memory(keys[:count])
-            if card:
-                self._gateway.copier.add(keys[:count], card)
+            is_complete = count == len(keys)
+            is_taken = is_complete and self._gateway.backlog.add(keys, prefix, anchor, trailing=trailing)
+            call.memory_keys = bytes([is_taken]) * len(keys)
+            self._gateway.copier.end_put()
             self._finish_after(_TRANSFER_LATENCY, call, [Status.NOT_STORED] * len(keys))
 
+        self._gateway.copier.begin_put()
         self._transfer(self._gateway.memory_writes, keys, timeout, on_end)
         return call
 

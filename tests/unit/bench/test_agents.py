@@ -164,22 +164,101 @@ def test_memory_keeps_what_a_card_evicts_and_does_not_wait_for_the_card() -> Non
     assert [result.status for result in read.result()] == [Status.OK, Status.OK, Status.MISS]
 
 
-def test_dropped_stores_reach_the_card_after_other_stores_unless_they_have_left_memory() -> None:
-    clock = Clock()
-    server = Server(clock)
-    cards = Cards(clock, [server], count=1, seed=1)
-    cards.set_rate(100)
-    gateway = Gateway(cards, server, has_peers=False, memory_bytes=200)
-    client = SimulatedClient(clock, gateway)
-    keys = [b"stored", b"kept", b"evicted"]
-    buffers = [memoryview(bytes(100))] * 2
-    client.submit_anchor([b"prompt"], timeout=1)
-    stored = client.submit_put(keys[:1], buffers[:1], anchor=b"prompt", timeout=60)
-    dropped = client.submit_put(keys[1:], buffers, anchor=b"prompt", memory_only=True, timeout=60)
-    clock.sleep(1.01)
-    assert (stored.result(), dropped.result()) == ([Status.OK], [Status.NOT_STORED] * 2)
-    clock.sleep(60)
-    assert list(filter(gateway.holder, keys)) == [b"stored", b"kept"]
+def test_evicted_value_stays_until_its_last_claim_is_released() -> None:
+    cache = PrefixCache(capacity=2)
+    cache.claim([b"a2", b"a2"])
+    cache.insert(b"a1", Value(1))
+    cache.insert(b"a2", Value(1, parent=b"a1"))
+    cache.insert(b"b1", Value(1))
+    cache.evict()
+    cache.release(b"a2")
+    assert [key in cache for key in (b"a1", b"a2", b"b1")] == [False, True, True]
+    cache.release(b"a2")
+    cache.insert(b"b2", Value(1, parent=b"b1"))
+    assert (cache.evict(), b"a2" in cache) == ([], False)
+
+
+class SlowCard:
+    """A card that moves one value per second, behind a tier of nine values and a backlog of six.
+
+    Each letter is a key, and a prompt is anchored by its first key.
+    """
+
+    def __init__(self) -> None:
+        self.clock = Clock()
+        server = Server(self.clock)
+        self.cards = Cards(self.clock, [server], count=1, seed=1)
+        self.cards.set_rate(100)
+        self.gateway = Gateway(self.cards, server, has_peers=False, memory_bytes=900)
+        self.client = SimulatedClient(self.clock, self.gateway)
+
+    def store(self, new: str, prefix: str = "") -> bool:
+        """Return True if the gateway takes the values."""
+        anchor = b"hash " + (prefix + new)[0].encode()
+        self.client.submit_anchor([anchor], memory_only=True, timeout=1)
+        put = self.client.submit_put(
+            keys_of(new), buffers_of(new), keys_of(prefix), anchor=anchor, memory_only=True, timeout=1
+        )
+        self.clock.sleep(0.001)
+        assert put.result() == [Status.NOT_STORED] * len(new)
+        return all(put.memory_keys)
+
+    def written(self) -> str:
+        """Return the keys that have reached the card, in the order of their writes."""
+        return "".join(key.decode() for key in self.cards.holders if key in self.cards.values)
+
+
+def keys_of(letters: str) -> list[bytes]:
+    return [letter.encode() for letter in letters]
+
+
+def buffers_of(letters: str) -> list[memoryview]:
+    return [memoryview(bytes(100))] * len(letters)
+
+
+def test_backlog_hits_at_once_and_writes_the_dialogs_in_turns() -> None:
+    card = SlowCard()
+    assert card.store("ab")
+    assert card.store("c", prefix="ab")
+    assert card.store("xy")
+    found = card.client.submit_match_prefix(keys_of("abc"), timeout=1)
+    card.clock.sleep(0.01)
+    assert (found.result(), card.written()) == (3, "")
+    card.clock.sleep(5)
+    assert card.written() == "axbyc"
+
+
+@pytest.mark.parametrize(("waited", "is_taken"), [(0.9, False), (1.1, True)])
+def test_full_backlog_refuses_values_only_while_its_card_keeps_up(waited: float, *, is_taken: bool) -> None:
+    card = SlowCard()
+    card.store("abcdef")
+    card.clock.sleep(waited)
+    assert card.store("gh", prefix="abcdef") == is_taken
+    card.clock.sleep(60)
+    assert (card.written(), b"h" in card.gateway.memory) == ("abcdef", True)
+
+
+def test_lookup_before_a_write_through_waits_for_the_backlog() -> None:
+    card = SlowCard()
+    card.store("ab")
+    hasty = card.client.submit_exists(keys_of("abc"), anchor=b"hash a", timeout=1)
+    patient = card.client.submit_exists(keys_of("abc"), anchor=b"hash a", timeout=60)
+    card.clock.sleep(3)
+    assert (hasty.result(), hasty.card) == ([False] * 3, 0)
+    assert (patient.result(), patient.card) == ([True, True, False], 1)
+
+
+def test_backlog_writes_one_value_for_eight_reads() -> None:
+    card = SlowCard()
+    old = "ABCDEFGHIJKLMNOPQRST"
+    card.cards.values.update(dict.fromkeys(keys_of(old), Value(100)))
+    card.cards.store(keys_of(old), card.cards.all[0])
+    reads = [card.client.submit_get([key], buffers_of("."), timeout=60) for key in keys_of(old)]
+    card.store("abcdef")
+    card.clock.sleep(19.5)
+    assert (sum(read.done for read in reads), card.written()) == (19, old + "ab")
+    card.clock.sleep(5)
+    assert card.written() == old + "abcdef"
 
 
 def test_shared_file_system_moves_the_other_servers_stripes_over_the_network() -> None:
