@@ -265,7 +265,8 @@ class History:
             "load from a card": stats.metrics["akv_load_bytes"],
             "load from memory": self.counts["memory hits"] or self._scenario.no_memory,
             "failed load": stats.metrics["akv_load_failed_blocks"],
-            "failed store": stats.metrics["akv_store_failed_blocks"],
+            # The gateway's backlog retries a store, so with a memory tier the engine may see no failure.
+            "failed store": stats.metrics["akv_store_failed_blocks"] or not self._scenario.no_memory,
             "outage": self.counts["outages"] or not self._scenario.outages,
             **{
                 name: self.counts[name]

@@ -6,6 +6,7 @@ No request here waits for a card to write. See docs/internals/architecture.md#th
 from __future__ import annotations
 
 import enum
+import time
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from itertools import compress
@@ -68,6 +69,22 @@ async def give_to_backlog(
         dialog.backlog_ends[name] = positions[-1] + 1
         gateway.stats.record("store_bytes", sum(map(block_size, buffers)))
     return verdict
+
+
+async def wait_for_backlog(gateway: Gateway, dialogs: Iterable[Dialog], deadline: float) -> bool:
+    """Wait until the dialogs' blocks have left the backlog. Give up if it stalls for `io_timeout`."""
+    written = None
+    for dialog in dialogs:
+        keys = [part_key(dialog.hashes[end - 1], name) for name, end in dialog.backlog_ends.items()]
+        # The gateway answers an anchored lookup only when none of its keys is in the backlog.
+        submit = partial(
+            gateway.client.submit_exists, keys, anchor=dialog.hashes[dialog.backlog_anchored - 1]
+        )
+        while keys and not (await gateway.call("store", submit, list[bool](), deadline)).card:
+            before, written = written, gateway.client.stats(timeout=gateway.io_timeout).get("bytes_written")
+            if written == before or time.monotonic() > deadline:
+                return False
+    return True
 
 
 def _anchor(gateway: Gateway, dialog: Dialog, hashes: Sequence[bytes]) -> bytes:

@@ -13,6 +13,7 @@ from typing import TypeVar
 
 from akv_client.connector_options import ConnectorOptions
 from akv_client.request import Request
+from akv_client.transfer.backlog import wait_for_backlog
 from akv_client.transfer.card_queue import TRICKLE_TOKENS_PER_SECOND, Outcome, Transfer
 from akv_client.transfer.dialogs import Dialogs
 from akv_client.transfer.gateway import Block, Gateway, Reply, block_size
@@ -204,6 +205,15 @@ class BlockStore:
     def stores_wait_for_cards(self) -> bool:
         """True unless stores are going to the memory tier. Only a task may read this property."""
         return self._writer.waits_for_cards
+
+    async def flush(self, deadline: float) -> bool:
+        """Wait until the gateway has written the recent stores to its cards, and return False if it has not.
+
+        Only a stopping engine may call this method, because it can delay other tasks.
+        """
+        dialogs = list(self._dialogs)
+        self._dialogs.forget()
+        return await wait_for_backlog(self._gateway, dialogs, deadline)
 
     def stored_until(self, hashes: Sequence[bytes]) -> Mapping[bytes, int]:
         """Return the `Dialog.stored_until` of a prompt's recent stores. Only a task may call this method."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import time
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import compress, islice
@@ -85,6 +85,9 @@ class Dialogs:
     def __init__(self, gateway: Gateway) -> None:
         self._gateway = gateway
         self._recent: deque[Dialog] = deque(maxlen=_MAX_DIALOGS)
+
+    def __iter__(self) -> Iterator[Dialog]:
+        return iter(self._recent)
 
     def find(self, hashes: Sequence[bytes]) -> Dialog:
         """Return the dialog that `hashes` extends or is a prefix of. If there is none, create a dialog."""

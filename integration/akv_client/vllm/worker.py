@@ -249,13 +249,19 @@ class AkvWorker:
         wait([store.copied for store in self._stores.values()])
 
     def shutdown(self) -> None:
-        """Wait up to `STOP_SECONDS` for pending stores, then cancel all jobs."""
+        """Wait up to `STOP_SECONDS` for the stores to reach the cards, and cancel all jobs."""
+        deadline = time.monotonic() + STOP_SECONDS
         results = [store.result for store in self._stores.values()]
         # Only slow stores reach this deadline. A store that makes no progress fails after `io_timeout`.
         wait(results, STOP_SECONDS)
         if lost := sum(not (result.done() and result.result()) for result in results):
             logger.warning("akv: this worker stopped without completing %d stores; run akv status", lost)
         self.release_device()
+        # A container or a job that ends with this engine may kill the gateway next.
+        flushed = self._store.submit(self._store.flush(deadline))
+        wait([flushed])
+        if not flushed.result():
+            logger.warning("akv: the gateway has yet to write this worker's last blocks; run akv status")
 
     def _end(self, number: int, *, succeeded: bool) -> None:
         self._report.ended[number] += 1

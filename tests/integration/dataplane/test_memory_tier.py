@@ -170,6 +170,32 @@ def test_stores_hit_at_once_in_few_requests_and_reach_a_hung_card_later(
     assert count_hits(other, prompt.blocks) == 8
 
 
+def test_flush_waits_for_the_backlog_unless_it_stalls(
+    gateway: Dataplane, other: Client, card: Card, secret_file: Path
+) -> None:
+    prompt = Prompt()
+    options = ConnectorOptions(str(gateway.client_socket), secret_file=str(secret_file), io_timeout=0.5)
+    with closing(BlockStore(options, 4 * MIB)) as store:
+        card.suspend()
+        try:
+            wait_until(lambda: store.run(store.store_parts(prompt.hashes, prompt.parts)).complete, "a store")
+            assert not store.run(store.flush(math.inf))
+        finally:
+            card.resume()
+
+        later = Prompt()
+        card.fault("store", "delay", "ms=50")
+        wait_until(
+            lambda: (
+                store.run(store.store_parts(later.hashes, later.parts)).complete
+                and store.run(store.flush(math.inf))
+            ),
+            "a flush",
+        )
+        assert other.exists(later.keys) == [True] * 4
+    card.fault("clear")
+
+
 def test_store_that_the_tier_cannot_take_is_written_through(
     card: Card, other: Client, secret_file: Path, tmp_path: Path
 ) -> None:

@@ -13,8 +13,10 @@ namespace {
 // This many dialogs are written at once, so that those on a slow card leave turns for the others.
 constexpr std::size_t kMaxTurns = 64;
 // A dialog is given up after about 50 s of failures, in which a card can restart.
-constexpr unsigned kMaxFailures = 10;
+constexpr unsigned kMaxFailures = 20;
 constexpr std::chrono::milliseconds kFirstBackoff{50};  // doubles with each failure
+// The delay stays below 4 s, because a stopping gateway gives up on a backlog that makes no progress.
+constexpr unsigned kMaxDoublings = 6;
 constexpr std::chrono::milliseconds kPollInterval{1};
 // A job that finds no ready page would have to wait for its dialog's earlier jobs in order to be written
 // through. New pages are usually ready much sooner.
@@ -205,7 +207,8 @@ Task<> Backlog::run_turn(Fanout& fanout, std::shared_ptr<Dialog> dialog) {
     dialog->failures = 0;
     resume();
   } else {
-    static_cast<void>(context_.reactor.call_after(kFirstBackoff * (1U << dialog->failures++), resume));
+    const auto delay = kFirstBackoff * (1U << std::min(dialog->failures++, kMaxDoublings));
+    static_cast<void>(context_.reactor.call_after(delay, resume));
   }
   --running_turns_;
   start_turns_.request();
