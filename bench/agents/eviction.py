@@ -24,8 +24,6 @@ class Value(NamedTuple):
 class PrefixCache:
     """Keys in prefix trees, which lose their least recently used leaves. Orphans are not evicted first.
 
-    A claimed value that is evicted stays readable, and keeps its space, until its last claim is released.
-
     Attributes:
         capacity: Emulated bytes. A change takes effect in the next `evict`.
     """
@@ -40,28 +38,24 @@ class PrefixCache:
         # Each leaf has an entry that is not later than its last use. `evict` discards outdated entries.
         self._leaves: list[tuple[int, bytes]] = []
         self._claims: Counter[bytes] = Counter()
-        self._kept: dict[bytes, int] = {}  # The sizes of the evicted values that are still claimed.
 
     def __contains__(self, key: bytes) -> bool:
-        return key in self._values or key in self._kept
+        return key in self._values
 
     def is_claimed(self, key: bytes) -> bool:
         return key in self._claims
 
     def claim(self, keys: Iterable[bytes]) -> None:
-        """Keep values, which need not be present yet. All claimed values must fit into the capacity."""
+        """Mark values as waiting for a card. Their brief protection from eviction is not modelled."""
         self._claims.update(keys)
 
     def release(self, key: bytes) -> None:
         self._claims[key] -= 1
         if not self._claims[key]:
             del self._claims[key]
-            self._used -= self._kept.pop(key, 0)
 
     def insert(self, key: bytes, value: Value) -> None:
         """Add a value, or record a use if the key is present. Call `evict` afterwards."""
-        if key in self._kept:
-            return
         self._last_use[key] = next(self._uses)
         if key in self._values:
             return
@@ -98,10 +92,7 @@ class PrefixCache:
     def _remove_leaf(self, key: bytes) -> None:
         size, parent, _trailing = self._values.pop(key)
         last_use = self._last_use.pop(key)
-        if key in self._claims:
-            self._kept[key] = size
-        else:
-            self._used -= size
+        self._used -= size
         if not parent:
             return
         self._children[parent] -= 1

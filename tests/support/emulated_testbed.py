@@ -118,6 +118,7 @@ class EmulatedTestbed(EngineTestbed):
     def evict(self, engine: Engine) -> None:
         """Finish the engine's stores, and leave its blocks only on the cards."""
         engine.wait_idle()
+        self.wait_for_backlog()
         assert engine.reset()
 
     def assert_clean(self, engine: Engine) -> None:

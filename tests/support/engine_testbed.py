@@ -53,6 +53,7 @@ class EngineTestbed:
         self.directory = directory
         self.random = random.Random()
         self._fault_counts: dict[LocalCard, int] = {}
+        self._has_fault = False
 
     def tokens(self, count: int) -> list[int]:
         return self.random.choices(range(512), k=count)
@@ -91,6 +92,16 @@ class EngineTestbed:
             return size > 0.9 * counters["memory_tier_limit_bytes"]
 
         self.cluster.wait_until(has_pages, "the pages of the memory tier")
+
+    def wait_for_backlog(self) -> None:
+        """Wait until the gateways have written their backlogs, unless the test has broken a card."""
+        if self._has_fault or not all(card.running for card in self.cluster.cards):
+            return
+        gateways = [gateway for gateway in self.cluster.gateways if gateway.dataplane.running]
+        self.cluster.wait_until(
+            lambda: not any(gateway.status().counters["backlog_blocks"] for gateway in gateways),
+            "the backlog",
+        )
 
     def misses(self) -> Counter[str]:
         """Return the gateway's missed blocks of prompts by reason.
@@ -153,9 +164,11 @@ class EngineTestbed:
         for card in self.cluster.cards:
             card.control(f"fault {fault}")
         self._fault_counts = {card: card.stats()["faults"] for card in self.cluster.cards}
+        self._has_fault = True
         try:
             yield
         finally:
+            self._has_fault = False
             for card in self.cluster.cards:
                 if card.running:
                     card.control("fault clear")

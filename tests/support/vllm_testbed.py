@@ -161,7 +161,13 @@ class VllmTestbed(EngineTestbed):
     def evict(self, server: VllmServer) -> None:
         """Wait for the server's stores, then empty its prefix cache and any CPU tier."""
         server.drop_local_cache()
-        self.cluster.wait_until(lambda: not self.counter("prefix_copies_pending"), "copies between cards")
+        self.wait_for_backlog()
+
+        def has_no_copies() -> bool:
+            counters = self.cluster.gateway.status().counters
+            return counters["prefix_copies_pending"] == counters["backlog_blocks"]
+
+        self.cluster.wait_until(has_no_copies, "copies between cards")
 
     def expect_metrics(self, server: VllmServer, **expected: float) -> None:
         """Wait until the `vllm:akv_*` metrics have the given values."""

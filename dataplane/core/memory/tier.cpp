@@ -38,7 +38,8 @@ EvictionPolicy::Time policy_time() noexcept {
 
 }  // namespace
 
-Tier::Claim::Claim(Tier& tier, const kv::CardKey& key) : tier_(tier) {
+Tier::Claim::Claim(Tier& tier, const kv::CardKey& key, EvictionPolicy::Time protected_until)
+    : tier_(tier), protected_until_(protected_until) {
   const std::lock_guard lock(tier_.mutex_);
   position_ = tier_.claims_.emplace(key, this);
 }
@@ -198,7 +199,9 @@ bool Tier::evict() {
   if (policy_.size() == 0) return false;
   const kv::CardKey key = policy_.evict(policy_time()).bytes;
   values_.at(key).handle = EvictionPolicy::kNone;
-  if (!claims_.contains(key)) evicted = remove(key);
+  const auto [first, last] = claims_.equal_range(key);
+  const auto protects = [](const auto& claim) { return claim.second->protected_until_ > policy_time(); };
+  if (std::none_of(first, last, protects)) evicted = remove(key);
   return true;
 }
 

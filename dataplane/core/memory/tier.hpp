@@ -29,11 +29,11 @@ class Tier {
   using Use = EvictionPolicy::Use;
 
   // The right to insert a key, which invalidate() withdraws. Take it before a card is read or written, so
-  // that a value that is replaced or deleted meanwhile stays out of the tier. The tier does not evict a
-  // claimed key's value before the last claim has ended.
+  // that a value that is replaced or deleted meanwhile stays out of the tier.
   class Claim {
    public:
-    Claim(Tier& tier, const kv::CardKey& key);
+    // If the key's value is evicted before `protected_until`, it stays until the last claim has ended.
+    Claim(Tier& tier, const kv::CardKey& key, EvictionPolicy::Time protected_until = {});
     ~Claim();
     Claim(const Claim&) = delete;
     Claim& operator=(const Claim&) = delete;
@@ -43,6 +43,7 @@ class Tier {
 
     Tier& tier_;
     std::multimap<kv::CardKey, Claim*>::iterator position_;
+    EvictionPolicy::Time protected_until_;
     bool is_valid_{true};
   };
 

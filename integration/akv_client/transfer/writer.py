@@ -55,6 +55,7 @@ class _Store:
         chained: The positions of the store's blocks that later blocks depend on. Sliding windows and
             recurrent states are not included.
         end: As in `StoreResult`.
+        after: The earlier stores that this store has yet to wait for.
         has_written: The store has started a round of writes.
         result: The result, if an earlier store has given this store's blocks to the backlog with its own.
     """
@@ -66,6 +67,7 @@ class _Store:
     allow_gaps: bool
     queued_at: float
     end: int = 0
+    after: list[_Store] = field(default_factory=list)
     has_written: bool = False
     result: StoreResult | None = None
     finished: Future[None] = field(default_factory=Future)
@@ -116,10 +118,12 @@ class Writer:
             return StoreResult(Outcome.COMPLETE, len(hashes))
         chained = {position for part in parts.values() if not part.trailing for position in part.blocks}
         store = _Store(hashes, parts, self._dialogs.find(hashes), chained, allow_gaps, time.monotonic())
+        store.after = [earlier for earlier in self._stores if self._precedes(earlier, store)]
         self._stores.append(store)
         try:
-            for earlier in [other for other in self._stores[:-1] if self._precedes(other, store)]:
+            for earlier in store.after:
                 await completion(earlier.finished)
+            store.after.clear()
             if store.result is None and self._is_behind_hole(store):
                 return StoreResult(Outcome.SHED, 0)
             return store.result or await self._write_back(store) or await self._write_through(store)
@@ -142,7 +146,8 @@ class Writer:
         parts = store.parts
         for later in self._stores[self._stores.index(store) + 1 :]:
             if later.dialog is store.dialog:
-                if not (both := join_parts(parts, later.parts)):
+                # Only a store that waits for this one keeps its buffers unchanged for long enough.
+                if store not in later.after or not (both := join_parts(parts, later.parts)):
                     break
                 joined.append(later)
                 parts = both

@@ -91,8 +91,6 @@ class AkvWorker:
         views = {kv_slice: copier.view_pages(pages[kv_slice], kv_config.num_blocks) for kv_slice in pages}
         to_device = copier.Copier(views, self._device, plan.size, depth=plan.number, to_device=True)
         to_host = copier.Copier(views, self._device, plan.size, depth=plan.number, to_device=False)
-        # This starts the fences' thread, which a host that is short of threads may refuse later.
-        copier.record_fence(self._device)
         self._broadcaster: broadcaster.Broadcaster | None = None
         if has_broadcasts:
             # The group's own `broadcast` would make PyTorch create a second NCCL communicator.

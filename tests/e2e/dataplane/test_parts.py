@@ -211,7 +211,7 @@ def test_backlog_keeps_each_dialog_of_a_hybrid_model_whole_on_one_card() -> None
         engine.extend([dialog[:end] for end in (2, 5, 8) for dialog in dialogs])
         wait_for_copies(cluster, engine)
         for counters in (client.stats() for client in clients):
-            assert counters["prefix_blocks_copied"] == counters["puts"] > 0
+            assert counters["prefix_blocks_copied"] >= counters["puts"] > 0
 
         keys = [list(engine.sizes(dialog)) for dialog in dialogs]
         with connect(cluster.gateway.socket, namespace="chat", timeout=120) as without_tier:

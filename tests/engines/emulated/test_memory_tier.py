@@ -219,28 +219,30 @@ def test_declined_hit_enters_memory_without_using_the_card(
 
 @pytest.mark.parametrize(("layout", "blocks"), [("dense", 56), ("window", 110), ("recurrent", 48)])
 @pytest.mark.usefixtures("always_load")
-def test_dropped_stores_are_hits_in_memory_and_reach_the_card_later(
+def test_stores_for_a_slow_card_are_hits_in_memory_and_reach_the_card_later(
     testbed: EmulatedTestbed, cluster: ShapedCluster, layout: str, blocks: int
 ) -> None:
     length = 512
     options = {"chunk_tokens": 1, "staging_bytes": 1 << 20}
     flags = {"max_model_len": 640, "max_num_batched_tokens": 256}
     engine = start(testbed, layout, blocks=blocks, options=options, flags=flags, kv_events=True)
-    cluster.set_rate(SLOW_LINK / 2)
+    cluster.set_rate(SLOW_LINK / 10)
     prompts = [testbed.tokens(length + 1) for _ in range(6)]
     engine.complete_all(prompts)
     metrics = engine.stats().metrics
-    assert metrics["akv_store_dropped_blocks"] > 0
+    assert metrics["akv_store_dropped_blocks"] == 0
+    assert testbed.counter("backlog_blocks") > 0
     announced = [event for event in engine.take_events() if event.get("medium") == "STORAGE"]
     assert len(announced) * engine.block_bytes() <= metrics["akv_store_bytes"]
 
-    testbed.evict(engine)
-    assert [run(testbed, engine, prompt) for prompt in prompts] == [length] * len(prompts)
+    for prompt in prompts:
+        assert engine.reset()
+        assert engine.complete(prompt).external_tokens == length
     # A repeated write reads the envelope of the stored value, but no block is read.
     assert sum(card_bytes(testbed, "read")) < engine.block_bytes()
 
     cluster.set_rate(UNLIMITED)
-    cluster.wait_until(lambda: not testbed.counter("prefix_copies_pending"), "the late writes")
+    cluster.wait_until(lambda: not testbed.counter("backlog_blocks"), "the backlog")
     empty_memory(testbed)
     assert [run(testbed, engine, prompt) for prompt in prompts] == [length] * len(prompts)
     testbed.assert_clean(engine)

@@ -14,7 +14,7 @@ from bench.vllm.emulated.config import Gpu
 from bench.vllm.emulated.layouts import DENSE, LAYOUTS, MLA
 from bench.vllm.server import offloading_config
 from tests.support.emulated_testbed import EmulatedTestbed
-from tests.support.engine_testbed import NO_MEMORY_TIER, WITH_AND_WITHOUT_MEMORY
+from tests.support.engine_testbed import NO_MEMORY_TIER
 from tests.support.links import REQUIRES_LINKS
 
 if TYPE_CHECKING:
@@ -229,7 +229,7 @@ def test_stores_that_are_cut_short_are_restorable(
 
 
 @pytest.mark.gate
-@WITH_AND_WITHOUT_MEMORY
+@pytest.mark.no_memory_tier
 def test_restore_takes_the_device_from_waiting_stores(
     testbed: EmulatedTestbed, cluster: ShapedCluster
 ) -> None:

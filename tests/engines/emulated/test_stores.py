@@ -35,6 +35,7 @@ def reset_during_a_store(testbed: EmulatedTestbed, layout: str, blocks: int, set
     testbed.assert_clean(engine)
 
 
+@pytest.mark.no_memory_tier
 @small_devices
 def test_reset_succeeds_and_spoils_no_store_in_flight(
     testbed: EmulatedTestbed, layout: str, blocks: int
@@ -42,6 +43,7 @@ def test_reset_succeeds_and_spoils_no_store_in_flight(
     reset_during_a_store(testbed, layout, blocks, PATIENT)
 
 
+@pytest.mark.no_memory_tier
 @pytest.mark.parametrize("bug", ["store_without_holding_blocks", "reset_without_taking_blocks_again"])
 def test_planted_bug_is_caught(testbed: EmulatedTestbed, bug: str) -> None:
     with pytest.raises(WrongKvError):
@@ -79,9 +81,11 @@ def test_engine_takes_its_blocks_back_from_a_slow_card(
     with testbed.card_fault(fault):
         replies = engine.serve([testbed.tokens(STORED + 1) for _ in range(8)], 40)
         assert [len(reply.token_ids) for reply in replies] == [40] * 8
-        assert engine.stats().metrics["akv_store_dropped_blocks"] > 0
+        has_memory_tier = testbed.counter("memory_tier_limit_bytes") > 0
+        assert engine.stats().metrics["akv_store_dropped_blocks"] > 0 or has_memory_tier
 
 
+@WITH_AND_WITHOUT_MEMORY
 def test_stopping_worker_finishes_stores_that_outlast_the_io_timeout(testbed: EmulatedTestbed) -> None:
     """Ctrl-C, or the end of a script, stops a worker without further steps."""
     options = SMALL_BUFFERS | {"io_timeout": 2}  # Less than all stores need, but much more than one needs.
@@ -90,11 +94,13 @@ def test_stopping_worker_finishes_stores_that_outlast_the_io_timeout(testbed: Em
     with testbed.card_fault("store delay ms=100"):
         engine.serve([prompt], 2)
         engine.shutdown()
+        assert testbed.counter("backlog_blocks") == 0
     assert LOST_STORES not in testbed.read_log(engine)
     successor = testbed.engine(LAYOUTS["dense"], options=SMALL_BUFFERS, flags=FLAGS)
     assert successor.complete(prompt).external_tokens == STORED
 
 
+@pytest.mark.no_memory_tier
 def test_stopping_worker_reports_the_stores_that_a_hung_gateway_loses(testbed: EmulatedTestbed) -> None:
     engine = testbed.engine(LAYOUTS["dense"], options=SMALL_BUFFERS | {"io_timeout": 1}, flags=FLAGS)
     dataplane = testbed.cluster.gateway.dataplane

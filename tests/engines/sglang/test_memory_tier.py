@@ -85,6 +85,7 @@ def test_hit_has_parts_in_memory_on_the_own_card_and_on_a_peer(driver: Backend, 
         own.cards[0].stop()
         own.cluster.wait_active(peer.cards)
         assert all(driver.rpc.store(keys, SOURCE))
+        own.wait_for_copies()
         testbed.recover()
 
         empty_memory(testbed, driver, keys)
@@ -118,15 +119,19 @@ def test_recomputed_pages_enter_memory_although_the_card_has_them(
     assert all(backend.rpc.store(keys, SOURCE))
     empty_memory(testbed, backend, keys)
     assert all(backend.rpc.store(keys, SOURCE))
+    testbed.wait_for_backlog()
     assert not any(testbed.cluster.gateway.puts_by_card().values())
     assert_restored(testbed, backend, keys, {"memory": PAGES})
 
 
-def test_all_batches_of_a_failed_store_enter_memory(testbed: EngineTestbed, backend: Backend) -> None:
+def test_store_hits_at_once_and_reaches_its_card_later(testbed: EngineTestbed, backend: Backend) -> None:
     keys = new_keys(testbed)
     with testbed.card_fault("store error"):
-        assert not any(backend.rpc.store(keys, SOURCE))  # In this small pool, a batch has one page.
+        assert all(backend.rpc.store(keys, SOURCE))  # In this small pool, a batch has one page.
         assert_restored(testbed, backend, keys, {"memory": PAGES})
+    testbed.wait_for_backlog()
+    empty_memory(testbed, backend, keys)
+    assert_restored(testbed, backend, keys, {testbed.cluster.cards[0].serial: PAGES})
 
 
 def test_long_prompt_enters_memory_without_any_card(

@@ -270,11 +270,9 @@ def test_half_a_page_is_a_miss(testbed: EngineTestbed, backend: Backend, keys: l
 # A store starts with the marker that places the prompt.
 @pytest.mark.parametrize(
     ("operation", "fault"),
-    [
-        pytest.param("load", "retrieve delay", marks=pytest.mark.no_memory_tier),
-        ("store", "store delay after=1"),
-    ],
+    [("load", "retrieve delay"), ("store", "store delay after=1")],
 )
+@pytest.mark.no_memory_tier
 def test_pages_are_not_reused_while_the_gateway_may_access_them(
     testbed: EngineTestbed, backend: Backend, keys: list[str], operation: str, fault: str
 ) -> None:

@@ -144,7 +144,7 @@ TEST_F(GatewayBacklog, OneNamespaceLeavesRoomForAnother) {
   EXPECT_EQ(waiting(), kLimitBlocks + 8);
 }
 
-TEST_F(GatewayBacklog, WaitingValuesAreNotEvicted) {
+TEST_F(GatewayBacklog, NewWaitingValuesAreNotEvicted) {
   fill_backlog();
   for (unsigned key = 100; key < 300; ++key)
     ASSERT_TRUE(connector.call(with_status(inline_put({key}, kLength, 1), wire::kMemoryOnly)));

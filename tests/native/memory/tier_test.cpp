@@ -127,6 +127,18 @@ TEST_F(MemoryTier, FollowsItsCapacityDownAndUp) {
       resize_until(kCapacity, [this] { return tier.used_bytes() + tier.ready_bytes() == kCapacity; }));
 }
 
+TEST_F(MemoryTier, ClaimDelaysAnEvictionOnlyUntilItsDeadline) {
+  const auto now = std::chrono::steady_clock::now();
+  std::optional<Tier::Claim> young(std::in_place, tier, key_of(1), now + std::chrono::hours(1));
+  const Tier::Claim old(tier, key_of(2), now);
+  for (unsigned number = 1; number <= 2 * kFittingValues; ++number)
+    add(number);
+  EXPECT_NE(tier.find(key_of(1), Tier::Use::read), nullptr);
+  EXPECT_EQ(tier.find(key_of(2), Tier::Use::read), nullptr);
+  young.reset();
+  EXPECT_EQ(tier.find(key_of(1), Tier::Use::read), nullptr);
+}
+
 TEST_F(MemoryTier, ReclaimedValueIsNeitherClaimedNorRead) {
   add(1);
   add(2);

@@ -164,20 +164,6 @@ def test_memory_keeps_what_a_card_evicts_and_does_not_wait_for_the_card() -> Non
     assert [result.status for result in read.result()] == [Status.OK, Status.OK, Status.MISS]
 
 
-def test_evicted_value_stays_until_its_last_claim_is_released() -> None:
-    cache = PrefixCache(capacity=2)
-    cache.claim([b"a2", b"a2"])
-    cache.insert(b"a1", Value(1))
-    cache.insert(b"a2", Value(1, parent=b"a1"))
-    cache.insert(b"b1", Value(1))
-    cache.evict()
-    cache.release(b"a2")
-    assert [key in cache for key in (b"a1", b"a2", b"b1")] == [False, True, True]
-    cache.release(b"a2")
-    cache.insert(b"b2", Value(1, parent=b"b1"))
-    assert (cache.evict(), b"a2" in cache) == ([], False)
-
-
 class SlowCard:
     """A card that moves one value per second, behind a tier of nine values and a backlog of six.
 

@@ -21,6 +21,9 @@ constexpr std::chrono::milliseconds kPollInterval{1};
 // A job that finds no ready page would have to wait for its dialog's earlier jobs in order to be written
 // through. New pages are usually ready much sooner.
 constexpr std::chrono::milliseconds kMaxPageWait{50};
+// A small tier must not evict a value that its card is about to take. An older value gets no protection,
+// because a slow card's backlog would otherwise displace the prefixes of live dialogs.
+constexpr std::chrono::seconds kEvictionDelay{10};
 // The heap of a queued request and of a claim, as a number of keys.
 constexpr std::size_t kKeysPerRequest = 16;
 constexpr std::size_t kKeysPerClaim = 3;
@@ -143,7 +146,8 @@ Task<std::size_t> Backlog::queue_values(Fanout& fanout, Request& request, Dialog
 
   job.charge.emplace(space_, keyspace.namespace_id, usage, now);
   for (std::size_t i = 0; i < usage.blocks; ++i)
-    job.claims.emplace_back(*context_.memory, keyspace.keys.value_key(request.entries[i].key));
+    job.claims.emplace_back(*context_.memory, keyspace.keys.value_key(request.entries[i].key),
+                            now + kEvictionDelay);
   std::size_t in_memory = co_await fill_memory(fanout, request);
   while (in_memory < usage.blocks) {
     const bool may_wait = &dialog.jobs.front() != &job && context_.reactor.now() < now + kMaxPageWait;

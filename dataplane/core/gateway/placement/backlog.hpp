@@ -39,7 +39,7 @@ class Backlog {
  private:
   struct Job {
     Chain chain;
-    std::list<memory::Tier::Claim> claims;  // keep the tier from evicting the new values
+    std::list<memory::Tier::Claim> claims;  // one for each new value
     std::optional<BacklogSpace::Charge> charge;
     arena::Reservation key_budget;
     bool is_ready{false};  // the new values are in the tier

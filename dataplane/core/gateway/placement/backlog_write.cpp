@@ -40,11 +40,11 @@ Task<Outcome> BacklogWrite::run(PrefixCopier& copier, RunningPuts& running_puts)
   if (start != Outcome::ok) co_return start;
 
   Request put = make_request(Op::put);
-  const bool has_gap = !add_values(put);
+  const Outcome limit = add_values(put);
   if (!std::ranges::all_of(put.entries, &Entry::resolved))
     co_await serve_put(fanout_, put, copier, running_puts);
   const Outcome outcome = co_await finish(put);
-  co_return outcome == Outcome::ok&& has_gap ? Outcome::behind_gap : outcome;
+  co_return outcome != Outcome::ok ? outcome : limit;
 }
 
 std::size_t BacklogWrite::stored_new_values() const noexcept {
@@ -85,8 +85,8 @@ Task<Outcome> BacklogWrite::find_start() {
   co_return Outcome::ok;
 }
 
-// Adds the values from next_ on. Returns false if they end at a value that has left the tier.
-bool BacklogWrite::add_values(Request& put) const {
+// Adds the values from next_ on. Returns Outcome::ok, or the reason why the next value cannot be written.
+Outcome BacklogWrite::add_values(Request& put) const {
   const PlacementContext& context = fanout_.context();
   // A PUT refreshes its prefix, which would keep old windows and states on the card.
   if (!chain_.is_trailing)
@@ -99,11 +99,14 @@ bool BacklogWrite::add_values(Request& put) const {
       // The copy comes first, so that it notices a DELETE that follows the search.
       copy = std::make_shared<ValueCopy>(context.pending_copies, entry.key, fanout_.hash_of(entry.key), "");
       auto value = find_in_memory(position);
-      if (value == nullptr) return false;
+      if (value == nullptr) return Outcome::behind_gap;
       if (value->is_reclaimed()) {
         context.memory->drop_reclaimed(keyspace_->keys.value_key(entry.key), *value);
-        return false;
+        return Outcome::behind_gap;
       }
+      // The new values were charged to the namespace's write rate when they arrived.
+      if (position < chain_.first_new && !keyspace_->admit_copy(value->envelope.total_length))
+        return bytes != 0 ? Outcome::ok : Outcome::rate_limited;
       bytes += value->allocated_bytes();
       copy->set_source(std::move(value));
       entry.buffer = copy->bytes();
@@ -112,13 +115,14 @@ bool BacklogWrite::add_values(Request& put) const {
     put.entries.push_back(entry);
     put.copies.push_back(std::move(copy));
   }
-  return true;
+  return Outcome::ok;
 }
 
 // Counts the written values, and advances next_ to the first value that failed. Returns that value's outcome.
 Task<Outcome> BacklogWrite::finish(Request& put) {
   const PlacementContext& context = fanout_.context();
   Outcome first_failure = Outcome::ok;
+  const std::size_t start = next_;
   Request written = make_request(Op::put);
   Request deleted = make_request(Op::remove);
   for (std::size_t i = 0; i < put.entries.size(); ++i) {
@@ -127,7 +131,13 @@ Task<Outcome> BacklogWrite::finish(Request& put) {
     if (first_failure == Outcome::ok) ++next_;
     const std::shared_ptr<ValueCopy>& copy = put.copies[i];
     if (copy == nullptr) continue;
-    if (entry.outcome == Outcome::ok) written.entries.push_back(entry);
+    if (entry.outcome == Outcome::ok) context.counters.add(Counter::prefix_blocks_copied);
+    if (entry.outcome == Outcome::ok && start + i >= chain_.first_new) {
+      written.entries.push_back(entry);
+    } else if (entry.outcome == Outcome::ok && !entry.duplicate) {
+      context.counters.add(Counter::bytes_copied, entry.buffer.size());
+      keyspace_->count_copy(entry.buffer.size());
+    }
     if (entry.outcome == Outcome::invalid)
       context.memory->drop_reclaimed(keyspace_->keys.value_key(entry.key), *copy->source());
     // A concurrent DELETE may have reached the card before the value did. Keys share the counters of
@@ -137,7 +147,6 @@ Task<Outcome> BacklogWrite::finish(Request& put) {
   }
   count_outcomes(written, context.counters);
   keyspace_->count_puts(written.entries);
-  context.counters.add(Counter::prefix_blocks_copied, written.entries.size());
   if (!deleted.entries.empty()) co_await serve_delete(fanout_, deleted);
   co_return first_failure;
 }

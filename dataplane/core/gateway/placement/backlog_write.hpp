@@ -48,7 +48,7 @@ class BacklogWrite {
   [[nodiscard]] bool is_on_card(std::size_t position) const noexcept;
   [[nodiscard]] std::shared_ptr<const memory::Value> find_in_memory(std::size_t position) const;
   Task<Outcome> find_start();
-  [[nodiscard]] bool add_values(Request& put) const;
+  [[nodiscard]] Outcome add_values(Request& put) const;
   Task<Outcome> finish(Request& put);
 
   Fanout& fanout_;

@@ -303,6 +303,7 @@ class Copier:
         self._slots = cycle(enumerate([_create_event(device) for _ in range(depth)]))
         self._queue: deque[Copy] = deque()
         self._thread: int | None = None
+        _fence_thread(device)  # A host that is short of threads may refuse to start it later.
 
     def copy(self, kv_slice: Slice, blocks: Sequence[int], host: list[memoryview]) -> Copy:
         """Queue a copy, which does not wait for the model's stream: see `record_fence`. A CPU copies at once.
