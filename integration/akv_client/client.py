@@ -194,9 +194,13 @@ class Client:
         """Start `put` without blocking. Do not modify the buffers until the request is released.
 
         With `memory_only`, the request waits for no card, and every result is NOT_STORED. If the client
-        `has_memory_tier`, the values enter that tier. If there is also an `anchor`, they join the gateway's
-        backlog, from which it writes them to the anchor's card. If the client `has_backlog`, store the values
-        that are not in `Request.memory_keys` again without `memory_only`.
+        `has_memory_tier`, which needs `immutable_values=True`, the values enter that tier. Only if there is
+        also an `anchor` do they join the gateway's backlog, from which it writes them to the anchor's card.
+
+        If the client `has_backlog`, `Request.memory_keys` shows which values the gateway took. Store the
+        others again without `memory_only`, before any later ones. Unless they are `trailing`, values that
+        follow a missing or deleted one are not written. `exists` with the anchor waits until its keys have
+        left the backlog.
         """
         flags = wire.TRAILING if trailing else 0
         if memory_only:
@@ -331,8 +335,9 @@ class Client:
             timeout: Seconds to wait. Blocks that are not confirmed by then are NOT_STORED.
 
         Returns:
-            One status per key: OK, NOT_STORED or TOO_LARGE. After NOT_STORED, a buffer in a region must not
-            be modified while `is_busy`.
+            One status per key: OK, NOT_STORED or TOO_LARGE. OK means that a card has the value, which then
+            survives a crash of the gateway. After NOT_STORED, a buffer in a region must not be modified while
+            `is_busy`.
 
         Raises:
             ValueError: `keys` and `buffers` differ in length, or a buffer is empty, not contiguous or not on

@@ -28,7 +28,7 @@ class ClientConfig:
             gateway may grant less. With 0, or over TCP, those buffers are sent through the socket.
         immutable_values: A promise that the value of a key never changes, as if the key were its hash.
             If other gateways share its cards, a gateway serves only such clients from its memory tier, which
-            does not notice when another gateway replaces or deletes a value.
+            does not notice when another gateway replaces or deletes a value. `memory_only` needs it too.
         strict: Raise `ClientError` on gateway failures instead of reporting misses.
         connect_timeout: Seconds allowed for one connection attempt, including the handshake.
         unresponsive_timeout: The client reconnects if the gateway stays silent for this many seconds after a

@@ -63,10 +63,13 @@ async def give_to_backlog(
             memory_only=True,
         )
         reply = await gateway.call("store", submit, miss=list[Status]())
-        if not reply.memory_keys or not all(reply.memory_keys):
-            has_failed = reply.timed_out or not gateway.client.connected or gateway.is_busy(buffers)
-            return Verdict.FAILED if has_failed else Verdict.REFUSED
+        is_taken = bool(reply.memory_keys) and all(reply.memory_keys)
+        if not is_taken and (reply.timed_out or not gateway.client.connected or gateway.is_busy(buffers)):
+            return Verdict.FAILED
+        # This also applies to a refusal, or a tier without pages would get the whole prefix with each batch.
         dialog.backlog_ends[name] = positions[-1] + 1
+        if not is_taken:
+            return Verdict.REFUSED
         gateway.stats.record("store_bytes", sum(map(block_size, buffers)))
     return verdict
 

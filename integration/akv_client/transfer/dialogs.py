@@ -40,7 +40,7 @@ class Dialog:
             `Part.trailing` have no entry.
         hole: A position that could not be stored. Stores of later positions are dropped until `hole_expiry`.
         backlog_anchored: Like `anchored`, for the anchors that were sent to the gateway's backlog.
-        backlog_ends: By part name, the position after the last block that the backlog has taken.
+        backlog_ends: By part name, the position after the last block that was offered to the backlog.
     """
 
     hashes: Sequence[bytes]

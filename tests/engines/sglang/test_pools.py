@@ -19,6 +19,8 @@ from tests.support.fork_server import ForkServer
 from tests.support.gateway_proxy import GatewayProxy
 from tests.support.sglang_backend import Backend
 
+pytestmark = pytest.mark.usefixtures("steady_memory")
+
 ALL_PAGES = {"hit_policy": "all_pages"}
 STATE = {"hit_policy": "trailing_pages", "keys": [""]}
 WINDOW = {"hit_policy": "trailing_pages", "keys": [""] * 2}
@@ -59,15 +61,25 @@ def keys(testbed: EngineTestbed) -> list[str]:
     ],
 )
 def test_pages_are_restored_into_other_slots(
-    backend: Backend, keys: list[str], pool: str, settings: dict[str, Any], direct: int, staged: int
+    testbed: EngineTestbed,
+    backend: Backend,
+    keys: list[str],
+    pool: str,
+    settings: dict[str, Any],
+    direct: int,
+    staged: int,
 ) -> None:
-    assert round_trip(backend, keys, pool, settings) == [direct, staged, 0]
+    assert round_trip(testbed, backend, keys, pool, settings) == [direct, staged, 0]
 
 
-def round_trip(backend: Backend, keys: list[str], pool: str, settings: dict[str, Any]) -> list[int]:
+def round_trip(
+    testbed: EngineTestbed, backend: Backend, keys: list[str], pool: str, settings: dict[str, Any]
+) -> list[int]:
     """Restore three pages in a new pool. Return the numbers of direct, staged and inline values."""
     before = {name: backend.rpc.counter(name) for name in ("direct_values", "staged_values", "inline_values")}
     backend.open(pools={pool: {}}, **settings)
+    # A value that finds no page in the tier is sent a second time.
+    testbed.wait_for_memory_tier(testbed.cluster.gateways[-1 if "port" in settings else 0])
     stored = backend.rpc.checksums(pool)[:3]
     assert backend.rpc.store(keys, [0, 1, 2], pool) == [True] * 3
 
@@ -85,7 +97,7 @@ def test_pages_are_copied_through_the_port(testbed: EngineTestbed, backend: Back
     testbed.cluster.wait_active()
     for pool in ("kv", "mamba"):
         log = LogMark(backend)
-        assert round_trip(backend, keys, pool, {"port": port}) == [0, 0, 12]
+        assert round_trip(testbed, backend, keys, pool, {"port": port}) == [0, 0, 12]
         assert f'gateway connected, {pool} transfers are copied; use "socket"' in log.read()
 
 

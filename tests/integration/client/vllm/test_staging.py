@@ -11,6 +11,8 @@ import pytest
 from akv_client import Status
 from akv_client._protocol import wire
 from akv_client.transfer.block_store import BlockStore
+from akv_client.transfer.tasks import completion
+from akv_client.values import MEMORY_CARD
 from akv_client.vllm.chunks.geometry import Span
 from akv_client.vllm.staging.host_buffers import Fence
 from akv_client.vllm.staging.jobs import SKIPPED, Extent, LoadJob
@@ -178,6 +180,31 @@ def test_load_overtakes_long_ones_which_finish_in_turn(store: BlockStore, text: 
     assert all(map(succeeds, loads))
     worker.settle()
     assert ended == [2, 0, 1]
+
+
+def test_hit_in_memory_uses_every_buffer_at_once_and_reuses_none_before_its_copy_ends(
+    store: BlockStore,
+) -> None:
+    # A congestion window would start with less than one of these values.
+    request = Request(LONG_TEXT, block_bytes=512 << 10)
+    worker = Worker(store, buffers=8, block_bytes=request.block_bytes)
+    assert succeeds(worker.save(request))
+    worker.to_device.gate.clear()
+
+    async def start_and_count_free_buffers() -> tuple[Load, int]:
+        load = worker.load(request, card=MEMORY_CARD)
+        return load, await completion(store.submit(count_free_buffers()))
+
+    async def count_free_buffers() -> int:
+        return len(worker.load_buffers.free)
+
+    load, free_before_any_reply = store.run(start_and_count_free_buffers())
+    assert free_before_any_reply == 0
+    wait_until(lambda: len(worker.to_device.started) == 8, "all copies to be queued")
+    worker.settle()
+    assert counted(store)["load_bytes"] == 8 * 2 * request.block_bytes
+    worker.to_device.gate.set()
+    assert worker.finish(request, load)
 
 
 def test_one_card_leaves_buffers_for_another(store: BlockStore) -> None:
