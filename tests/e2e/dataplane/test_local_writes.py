@@ -9,7 +9,7 @@ import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import IO
+from typing import IO, Any
 
 import psutil
 import pytest
@@ -132,7 +132,7 @@ def test_card_gets_no_memory_of_an_encrypted_namespace(rig: Rig, is_encrypted: b
 @pytest.mark.parametrize("is_encrypted", [False, True])
 def test_backlog_is_written_locally_from_the_gateways_own_memory(rig: Rig, is_encrypted: bool) -> None:
     card = rig.card(rig.files(1), f"--max-value={MAX_VALUE}", capacity=CAPACITY)
-    settings = {
+    settings: dict[str, Any] = {
         "namespace_secrets": write_secrets(rig.directory),
         "namespaces": {ALICE.name: {"encrypt": is_encrypted}},
     }
