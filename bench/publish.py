@@ -17,7 +17,7 @@ from bench.suites import gpu, peers_disk, size
 
 PAGE = REPO_ROOT / "docs/reference/benchmarks.md"
 # These benchmarks help to profile a change, but inform no decision of a user.
-UNPUBLISHED = ("busy-engine", "lookup", "scheduler-cpu")
+UNPUBLISHED = ("lookup", "scheduler-cpu")
 
 _SECTION = re.compile(r"(<!-- benchmark ([\w-]+) -->\n).*?(<!-- end -->)", re.DOTALL)
 _RENDERERS = {
