@@ -165,17 +165,17 @@ def test_memory_keeps_what_a_card_evicts_and_does_not_wait_for_the_card() -> Non
 
 
 class SlowCard:
-    """A card that moves one value per second, behind a tier of nine values and a backlog of six.
+    """A card that moves one value per second, by default behind a tier of nine values and a backlog of six.
 
     Each letter is a key, and a prompt is anchored by its first key.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, memory_bytes: int = 900) -> None:
         self.clock = Clock()
         server = Server(self.clock)
         self.cards = Cards(self.clock, [server], count=1, seed=1)
         self.cards.set_rate(100)
-        self.gateway = Gateway(self.cards, server, has_peers=False, memory_bytes=900)
+        self.gateway = Gateway(self.cards, server, has_peers=False, memory_bytes=memory_bytes)
         self.client = SimulatedClient(self.clock, self.gateway)
 
     def store(self, new: str, prefix: str = "") -> bool:
@@ -235,7 +235,7 @@ def test_lookup_before_a_write_through_waits_for_the_backlog() -> None:
 
 
 def test_backlog_writes_one_value_for_eight_reads() -> None:
-    card = SlowCard()
+    card = SlowCard(memory_bytes=3000)  # The reads would evict the waiting values from a smaller tier.
     old = "ABCDEFGHIJKLMNOPQRST"
     card.cards.values.update(dict.fromkeys(keys_of(old), Value(100)))
     card.cards.store(keys_of(old), card.cards.all[0])
