@@ -67,13 +67,15 @@ _SESSIONS = {
 
 def _normalised(frame: bytes) -> str:
     """Blank what differs between two runs, or between two releases with the same wire version."""
-    opcode, timeout_ms = wire.HEADER.unpack_from(frame)[2::4]
+    opcode, count, timeout_ms = wire.HEADER.unpack_from(frame)[2::2]
     body = bytearray(frame[wire.HEADER.size :])
     if opcode == wire.HELLO:
         body[6:8] = bytes(2)  # release
         body[16:48] = bytes(32)  # client_nonce
     elif opcode == wire.HELLO | wire.REPLY:
         body[40:48] = bytes(8)  # session_id
+    elif opcode == wire.PUT | wire.REPLY:
+        body[4 * count :] = bytes(len(body) - 4 * count)  # the bitmap, which depends on the ready pages
     elif opcode == wire.STATS | wire.REPLY:
         del body[1:-1]
     return patch_frame(frame, bytes(body), request_id=1, timeout_ms=60_000 if timeout_ms else 0).hex()

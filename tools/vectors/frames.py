@@ -7,7 +7,7 @@ import struct
 HEADER = struct.Struct("<IIHHIQII")
 ENTRY = struct.Struct("<32sQIHH")
 OLDEST_VERSION = 2
-VERSION = 3
+VERSION = 4
 RELEASE = 0x0001  # 0.1, which every gateway serves
 REPLY, ERROR = 0x8000, 0xFFFF
 HELLO, CANCEL, REPORT, PUT, GET, EXISTS, DELETE, STATS, REGISTER = range(1, 10)

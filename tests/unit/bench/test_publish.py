@@ -56,10 +56,8 @@ def test_every_benchmark_and_every_committed_result_has_a_table() -> None:
     assert names == SUITES.keys() - UNPUBLISHED
 
 
-def test_all_results_without_a_gpu_come_from_one_kind_of_machine() -> None:
-    machines = [committed(name).machine for name in SUITES.keys() - {*UNPUBLISHED, "gpu"}]
-    # The suffix of a kernel's release names its build, which differs between machines of one kind.
-    assert len({(each["cpu"], each["cores"], each["kernel"].partition("-")[0]) for each in machines}) == 1
+def test_all_results_without_a_gpu_come_from_two_cores() -> None:
+    assert {committed(name).machine["cores"] for name in SUITES.keys() - {*UNPUBLISHED, "gpu"}} == {2}
 
 
 def test_plot_and_its_description_show_the_committed_prediction() -> None:

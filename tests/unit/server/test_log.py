@@ -31,7 +31,7 @@ def line(event: str, level: str = "info", **fields: object) -> str:
 def test_a_cards_event_keeps_its_level_and_fields(capsys: pytest.CaptureFixture[str]) -> None:
     configure_log({}, is_single_server=True)
     relayed = relay("card A", line("drive_dropped", "error", path="/a"))
-    assert relayed == LogLine("drive_dropped (path: /a)", "drive_dropped")
+    assert relayed == LogLine("drive_dropped (path: /a)", "drive_dropped", {"path": "/a"})
     assert capsys.readouterr().err.endswith(' level=error event=drive_dropped program="card A" path=/a\n')
 
 
