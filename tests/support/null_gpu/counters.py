@@ -16,7 +16,7 @@ class Counters:
     Attributes:
         device_mask: Bit N is set if the process has a context on GPU N.
         used_bytes: Device memory, including the contexts and the page tables of pinned host memory.
-        registered_bytes: Host memory that is pinned with `cudaHostRegister`.
+        registered_bytes: Host memory for KV that is pinned with `cudaHostRegister`.
         captured_graphs: The number of CUDA graphs.
         staged_bytes_to_device: Bytes copied from registered memory, which is how KV is loaded.
         staged_bytes_to_host: Bytes copied to registered memory, which is how KV is stored.

@@ -20,6 +20,8 @@ constexpr size_t kHostPageBytes = 4096;
 // The GPU maps each registered page with an entry in the GPU's own memory. Public measurements show 2 to 3
 // MiB of entries for each registered GiB. This is the lower figure.
 constexpr size_t kPageTableEntryBytes = 8;
+// A smaller registration holds the page indices of akv's copies, and no KV.
+constexpr size_t kMinStagingBytes = kMib;
 
 size_t round_up(size_t value) {
   return (value + kGranularity - 1) / kGranularity * kGranularity;
@@ -160,6 +162,7 @@ cudaError_t cudaHostRegister(void* start, size_t size, unsigned) {
   }
   if (!charge(page_table_bytes(size))) return fail(cudaErrorMemoryAllocation);
   pinned_ranges.insert(start, size);
+  if (size < kMinStagingBytes) return cudaSuccess;
   registered_ranges.insert(start, size);
   counters().registered_bytes += size;
   return cudaSuccess;
@@ -168,9 +171,8 @@ cudaError_t cudaHostRegister(void* start, size_t size, unsigned) {
 cudaError_t cudaHostUnregister(void* start) {
   const size_t size = pinned_ranges.erase(start);
   if (size == 0) return violation("no registration begins at this address", cudaErrorHostMemoryNotRegistered);
-  registered_ranges.erase(start);
   refund(page_table_bytes(size));
-  counters().registered_bytes -= size;
+  counters().registered_bytes -= registered_ranges.erase(start);
   return cudaSuccess;
 }
 

@@ -50,6 +50,6 @@ class Ranges {
 // No set is ever destroyed, because PyTorch still frees memory while the process exits.
 inline Ranges& device_ranges = *new Ranges();
 inline Ranges& pinned_ranges = *new Ranges();
-inline Ranges& registered_ranges = *new Ranges();  // The pinned ranges of cudaHostRegister.
+inline Ranges& registered_ranges = *new Ranges();  // The staging buffers of cudaHostRegister.
 
 }  // namespace null_gpu
