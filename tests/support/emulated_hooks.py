@@ -64,25 +64,29 @@ def announce_few_chunks() -> None:
 
 def fail_last_batch_last() -> None:
     """Let the last batch of an engine's only load fail, after the ranks have copied all other batches."""
-    batches: list[Batch] = []
     finished: list[Batch] = []
+    failing: list[Batch] = []
 
-    def start(original: Callable[..., Load], *arguments: object) -> Load:
-        load = original(*arguments)
-        batches[:] = load.readers
-        return load
-
-    async def copy(original: Callable[..., Any], buffers: Buffers, batch: Batch, *arguments: object) -> bool:
-        if batches and (batch.kv_slice, batch.chunks) == (batches[-1].kv_slice, batches[-1].chunks):
-            while len(finished) < len(batches) - 1:
+    async def run_batch(
+        run: Callable[..., Any],
+        pipeline: LoadPipeline,
+        load: Load,
+        transfer: object,
+        batch: Batch,
+        *rest: object,
+    ) -> None:
+        *earlier, last = load.readers
+        if batch is last:
+            while len(finished) < len(earlier):
                 await next_poll()
-            batches.clear()
-            return False
-        is_copied = await original(buffers, batch, *arguments)
+            failing.append(batch)
+        await run(pipeline, load, transfer, batch, *rest)
         finished.append(batch)
-        return bool(is_copied)
 
-    wrap(LoadPipeline, "start", start)
+    async def copy(original: Callable[..., Any], buffers: Buffers, batch: Batch, *rest: object) -> bool:
+        return not any(batch is each for each in failing) and await original(buffers, batch, *rest)
+
+    wrap(LoadPipeline, "_run_batch", run_batch)
     wrap(Buffers, "copy", copy)
 
 
