@@ -8,6 +8,9 @@ from hashlib import blake2b
 from typing import NamedTuple
 
 MAX_NAME_BYTES = 128
+# A tenant is a child of its namespace. Its *full name* joins both names with this character, and stands for the
+# tenant wherever a namespace's name can: in keys, clears, counters and notices to cards.
+TENANT_SEPARATOR = "\x1f"
 # A slot plan can be large, because it lists every namespace that was cleared.
 MAX_PLAN_BYTES = 64 << 20
 
@@ -41,6 +44,17 @@ class ClearTable:
     clears: Mapping[str, Clear]
     own: frozenset[str] = frozenset()
     lost: bool = False
+
+
+def full_name(namespace: str, tenant: str) -> str:
+    """Return the full name of a tenant, or the namespace's own name if `tenant` is empty."""
+    return f"{namespace}{TENANT_SEPARATOR}{tenant}" if tenant else namespace
+
+
+def split_name(name: str) -> tuple[str, str]:
+    """Return the namespace and the tenant of a full name. The tenant is empty for a namespace's own name."""
+    namespace, _, tenant = name.partition(TENANT_SEPARATOR)
+    return namespace, tenant
 
 
 def namespace_id(name: str) -> int:
