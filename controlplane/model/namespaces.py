@@ -29,6 +29,7 @@ CARD_FAULTS = frozenset((
     "unreachable", "hung", "reset", "closed", "refused", "connection-limit", "auth-failed", "terminated",
     "wrong-id", "wrong-digest", "protocol-error", "controller-fatal", "namespaces-changed", "wrong-serial",
     "no-kv-namespace", "too-few-queues", "local-error", "saturated", "incompatible-version", "tls-failed",
+    "no-max-age",
 ))  # fmt: skip
 
 NamespaceName = Annotated[str, AfterValidator(check_namespace_name)]

@@ -118,6 +118,8 @@ enum class CardFault : std::uint8_t {
   wrong_serial,
   // The software card is more than one release away from the gateway. Upgrade the older program.
   incompatible_version,
+  // The card keeps blocks for longer than the gateway's `max_age`. Start it with that `--max-age`, or less.
+  no_max_age,
   // The card has no key-value namespace. Check the card with `akv-nvme identify`.
   no_kv_namespace,
   // The card granted no I/O queue. Disconnect other hosts, or raise the card's `--max-queues`.

@@ -76,6 +76,8 @@ std::string_view to_string(CardFault fault) noexcept {
       return "wrong-serial";
     case CardFault::incompatible_version:
       return "incompatible-version";
+    case CardFault::no_max_age:
+      return "no-max-age";
     case CardFault::no_kv_namespace:
       return "no-kv-namespace";
     case CardFault::too_few_queues:
