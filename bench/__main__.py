@@ -23,6 +23,7 @@ from bench.suites import (
     failures,
     gpu,
     lookup,
+    max_age,
     memory_tier,
     peers_disk,
     peers_memory,
@@ -50,6 +51,7 @@ SUITES: dict[str, Callable[[Options, Result], None]] = {
     "lookup": lookup.run,
     "memory-tier": memory_tier.run,
     "eviction": eviction.run,
+    "max-age": max_age.run,
     "sharing": sharing.run,
     "tls": tls.run,
     "encryption": encryption.run,
@@ -63,7 +65,7 @@ SUITES: dict[str, Callable[[Options, Result], None]] = {
 }
 _GROUPS = {"peers": ["peers-disk", "peers-memory"]}
 # The simulations and predictions, with the functions that render their tables. A repeat uses another seed.
-_SIMULATIONS = {"agents": agents_report.tables, "size": size.table}
+_SIMULATIONS = {"agents": agents_report.tables, "max-age": max_age.table, "size": size.table}
 # These have fewer repeats by default.
 _SLOW = {*_SIMULATIONS, "gpu", "memory-tier", "serving", "vllm-ttft", "sglang-ttft", "saved-prefill"}
 

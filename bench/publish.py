@@ -13,7 +13,7 @@ from bench.failures import report
 from bench.gpu import comparison
 from bench.restores import TTFT
 from bench.results import REPO_ROOT, Result
-from bench.suites import gpu, peers_disk, size
+from bench.suites import gpu, max_age, peers_disk, size
 
 PAGE = REPO_ROOT / "docs/reference/benchmarks.md"
 # These benchmarks help to profile a change, but inform no decision of a user.
@@ -23,6 +23,7 @@ _SECTION = re.compile(r"(<!-- benchmark ([\w-]+) -->\n).*?(<!-- end -->)", re.DO
 _RENDERERS = {
     "agents": agents_report.summary,
     "failures": report.tables,
+    "max-age": max_age.table,
     "peers-disk": peers_disk.tables,
     "size": size.table,
 }
