@@ -39,6 +39,10 @@ _OPTIONS = {
     field.name: _TYPES[str(field.type).removesuffix(" | None")]
     for field in (*fields(ConnectorOptions), *fields(OffloadOptions))
 }
+_OPTIONS["tenants"] = (
+    {"type": ["string", "integer", "array"], "items": {"type": ["string", "integer"]}},
+    "a,b",
+)
 
 
 def connector_schema() -> dict[str, Any]:

@@ -8,11 +8,12 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Mapping
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from typing import Any
 
 from akv_client.client import Client, connect
 from akv_client.config import ClientConfig
+from akv_client.tenant_list import normalize_option
 
 DEFAULT_CHUNK_TOKENS = 256
 """The chunk length of a model with little KV per token. Other models get shorter chunks."""
@@ -72,6 +73,9 @@ class ConnectorOptions:
             user's own `akv serve`, and then `/run/akv/gateway.sock`. `akv run` takes `--socket` instead.
         port: The gateway's TCP port on loopback, instead of its socket. Blocks are then copied, not shared.
         namespace: Engines share blocks only within a namespace.
+        tenants: The customers that get their own share, figures and clears, such as `acme,globex`. A request
+            belongs to a tenant if its `cache_salt` starts with that name and a colon. A value with a slash,
+            such as `./tenants.txt`, is a file with one name per line, which is read again when it changes.
         secret_file: File with the namespace's secret in hex. The secret itself is not an option, because
             engines log their options.
         model_id: A name that is added to the keys, so that only engines with the same name share blocks. Use
@@ -93,6 +97,7 @@ class ConnectorOptions:
     io_timeout: float = 2.0
     always_load: bool = False
     staging_bytes: int = 256 << 20
+    tenants: str | None = None
 
     @classmethod
     def parse(cls, values: Mapping[str, Any]) -> ConnectorOptions:
@@ -105,11 +110,14 @@ class ConnectorOptions:
         for name, value in values.items():
             if name not in defaults:
                 raise ValueError(f"unknown akv option {name!r}; the options are {', '.join(defaults)}")
-            _check_option(name, value, defaults[name])
+            if name != "tenants":
+                _check_option(name, value, defaults[name])
         if "socket" in values and "port" in values:
             raise ValueError("set either the akv option 'socket' or 'port', not both")
         options = cls(**values)
         ClientConfig(namespace=options.namespace)  # The constructor validates the namespace.
+        if "tenants" in values:
+            return replace(options, tenants=normalize_option(values["tenants"], options.namespace))
         return options
 
     def connect(self, arena_bytes: int) -> Client:

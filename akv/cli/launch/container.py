@@ -15,6 +15,7 @@ from akv_client.attach.engines import find_engine, parse_option_words
 from akv_client.attach.folder import PROGRAM
 from akv_client.compat.flags import parse_flags
 from akv_client.compat.releases import OVERRIDE_VARIABLE, newest_release
+from akv_client.tenant_list import is_path
 from huggingface_hub.constants import HF_HOME, HF_HUB_CACHE
 
 _OFFICIAL_IMAGES = {"vLLM": "vllm/vllm-openai", "SGLang": "lmsysorg/sglang"}
@@ -134,10 +135,13 @@ def _mount_caches() -> list[str]:
 
 
 def _mount_files(command: Sequence[str], option_words: Sequence[str]) -> list[str]:
-    """Return the flags that give the container a local model, a `--config` file and akv's secret."""
+    """Return the flags that give the container a local model, a `--config` file and akv's own files."""
     names = [flag.value for flag in parse_flags(command) if flag.name in _FILE_FLAGS]
     names += command[2:3]  # as in `vllm serve MODEL`
-    names.append(parse_option_words(option_words).get("secret_file", ""))
+    options = parse_option_words(option_words)
+    names.append(options.get("secret_file", ""))
+    if is_path(options.get("tenants", "")):
+        names.append(options["tenants"])
     paths = [Path(name) for name in names if os.path.exists(name)]
     mounts = [os.path.abspath(path) for path in paths]
     # A model snapshot in Hugging Face's cache consists of symlinks, so mount their target directories too.

@@ -27,7 +27,8 @@ from akv_client.attach.engines import (
 )
 from akv_client.attach.folder import PROGRAM
 from akv_client.compat.releases import check_release
-from akv_client.connector_options import read_secret_file
+from akv_client.connector_options import ConnectorOptions, read_secret_file
+from akv_client.tenant_list import is_path, read_file
 
 EXIT_REFUSED = 2
 LLM_ARGUMENT = (
@@ -167,6 +168,8 @@ def check_launch(command: Sequence[str], options: Mapping[str, Any], folder: Pat
         )
     if "secret_file" in options:
         _check_secret_file(options["secret_file"])
+    if is_path(options.get("tenants", "")):
+        _check_tenants_file(options["tenants"], options.get("namespace", ConnectorOptions.namespace))
     paths = [str(folder), os.environ.get("PYTHONPATH", "")]
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, paths))}
     python = _find_interpreter(program, command)
@@ -180,6 +183,13 @@ def _check_secret_file(path: str) -> None:
         read_secret_file(path)
     except OSError:
         raise AttachError(f"cannot read the secret_file {path}; check its path and its owner") from None
+    except ValueError as error:
+        raise AttachError(str(error)) from None
+
+
+def _check_tenants_file(path: str, namespace: str) -> None:
+    try:
+        read_file(path, namespace)
     except ValueError as error:
         raise AttachError(str(error)) from None
 

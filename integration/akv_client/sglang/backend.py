@@ -41,8 +41,10 @@ from akv_client.sglang.restore.load_planner import PlannedLoad
 from akv_client.sglang.restore.prefetch import LocalPrefix, Miss, Prefetch
 from akv_client.sglang.restore.prefetcher import Prefetcher
 from akv_client.sglang.restore.turns import Turns
+from akv_client.sglang.tenants import RequestTenants
 from akv_client.sglang.verification import VerificationReporter
 from akv_client.sglang.weights import weight_tagger
+from akv_client.tenant_list import TenantList
 from akv_client.transfer.block_store import BlockStore
 from akv_client.transfer.card_queue import Direction, Outcome
 from akv_client.transfer.gateway import Block, Reply, block_size
@@ -91,6 +93,7 @@ class _ThreadState(threading.local):
     """Per-thread state shared by the hooks and the backend, which cannot pass arguments through SGLang.
 
     Attributes:
+        tenant: The tenant of the thread's current lookup, load or store.
         card: The card of the thread's last lookup.
         local_prefixes: The starts of that lookup's hit that are nearer than `card`.
         near_pages: The number of that hit's pages that need only the memory tier, and that need no peer.
@@ -102,6 +105,7 @@ class _ThreadState(threading.local):
         found_gap: The thread has stored pages of a prompt whose earlier pages are not all on this server.
     """
 
+    tenant: str | None = None
     card = 0
     local_prefixes: tuple[LocalPrefix, ...] = ()
     near_pages: tuple[int, int] = (0, 0)
@@ -130,6 +134,7 @@ class AkvStorage(hicache.HiCacheStorage):
     Attributes:
         prefetcher: Owns the state of this rank's hits.
         prompts: Counts the prompts, and announces the engine. None on all ranks but the first.
+        tenants: Assigns requests, lookups and stores to tenants.
         turns: Repeats the lookups of queued requests.
         verification: Builds the reports for `akv verify`.
 
@@ -159,12 +164,16 @@ class AkvStorage(hicache.HiCacheStorage):
         self._model = describe_model(self._options.model_id)
         self._fingerprint = fingerprint(self._model)
         self._announcing = threading.Lock()
+        tenants = self._options.tenants
+        self.tenants = RequestTenants(
+            TenantList(tenants, self._options.namespace, logger) if tenants else None
+        )
         self._store = BlockStore(self._options, int(self._options.staging_bytes))
         weight_tagger.options.put(self._options)
         self._metrics = MetricsExporter(self._store)
         self.prefetcher = Prefetcher(self._store, self._count_miss)
         meter = Meter(self._store.client, self.prefetcher.cost, logger)
-        self.prompts = PromptCounter(meter, config) if self._is_first_rank else None
+        self.prompts = PromptCounter(meter, config, self.tenants) if self._is_first_rank else None
         self.turns = Turns()
         self.verification = VerificationReporter(self._store, config.dp_rank)
         self._thread = _ThreadState()
@@ -263,14 +272,15 @@ class AkvStorage(hicache.HiCacheStorage):
         hashes = self._hashes(keys)
         if not hashes:
             return PoolTransferResult(0, {_KV: 0}, [])
-        found = self._store.run(self._store.match_prefix(self._cache_keys(_KV, hashes), deadline))
+        store = self._store.for_tenant(self._thread.tenant)
+        found = store.run(store.match_prefix(self._cache_keys(_KV, hashes), deadline))
         hashes = hashes[: found.value // len(self._pools[_KV].parts)]
         longest = {_KV: len(hashes)}
         restorable = set(range(1, len(hashes) + 1))
         other_pools = pool_transfers if hashes and pool_transfers else ()
         replies = []
         for transfer in other_pools:
-            reply = self._store.run(self._store.exists(self._cache_keys(transfer.name, hashes), deadline))
+            reply = store.run(store.exists(self._cache_keys(transfer.name, hashes), deadline))
             replies.append((transfer, reply))
             lengths = self._lengths_in_pool(transfer, reply.value)
             longest[transfer.name] = max(lengths, default=0)
@@ -278,7 +288,7 @@ class AkvStorage(hicache.HiCacheStorage):
         hit = max(restorable, default=0)
         self._store.stats.record("lookup_blocks", len(keys))
         self._store.stats.record("hit_blocks", hit)
-        self._store.client.count_misses(LoadMiss.UNUSABLE, found.value - hit * len(self._pools[_KV].parts))
+        store.client.count_misses(LoadMiss.UNUSABLE, found.value - hit * len(self._pools[_KV].parts))
         self._locate_hit(keys[:hit], found, replies)
         self._metrics.export()
         return PoolTransferResult(hit, longest, sorted(restorable))
@@ -372,12 +382,22 @@ class AkvStorage(hicache.HiCacheStorage):
         weight_tagger.on_change = lambda: None
         with self._announcing:
             self._metrics.set_fingerprint({})
+        self.tenants.close()
         self._store.close()
 
     @property
     def is_decode_server(self) -> bool:
         """True while this is a disaggregated decode server, which cannot recompute a hit."""
         return bool(runtime_context.get_disagg().disaggregation_mode == "decode")
+
+    @contextmanager
+    def working_for(self, tenant: str | None) -> Iterator[None]:
+        """Attribute this thread's lookups, loads and stores, and the result of `last_hit`, to a tenant."""
+        self._thread.tenant = tenant
+        try:
+            yield
+        finally:
+            self._thread.tenant = None
 
     @contextmanager
     def looking_up(self, handle: Hashable) -> Iterator[None]:
@@ -390,7 +410,8 @@ class AkvStorage(hicache.HiCacheStorage):
 
     def last_hit(self, tokens: int) -> Prefetch:
         """Return a `Prefetch` of `tokens` tokens on the cards of the calling thread's last lookup."""
-        return Prefetch(tokens, self._thread.card, local_prefixes=self._thread.local_prefixes)
+        thread = self._thread
+        return Prefetch(tokens, thread.card, local_prefixes=thread.local_prefixes, tenant=thread.tenant)
 
     def note_hit(self, handle: Hashable, start: int) -> None:
         """Tell `prompts` the sources of the calling thread's last lookup, which began at token `start`."""
@@ -450,7 +471,8 @@ class AkvStorage(hicache.HiCacheStorage):
         self._thread.will_store = will_store
         self._thread.on_local_prefix = on_local_prefix
         try:
-            yield
+            with self.working_for(prefetch.tenant):
+                yield
         finally:
             self._thread.prefetch = None
             self._thread.planned_pools = ()
@@ -463,10 +485,10 @@ class AkvStorage(hicache.HiCacheStorage):
         self._thread.found_gap = False
         return found_gap
 
-    def count_restored_tokens(self, tokens: int) -> None:
+    def count_restored_tokens(self, handle: Hashable, tokens: int) -> None:
         """Count the loaded tokens that a request uses. All of its ranks call this, and the first reports."""
         if self._is_first_rank:
-            self._store.client.count_restored_tokens(tokens)
+            self._store.for_tenant(self.tenants.of_prefetch(handle)).client.count_restored_tokens(tokens)
 
     def _count_miss(self, miss: Miss) -> None:
         pages = miss.tokens // self._pools[_KV].page_size
@@ -474,10 +496,11 @@ class AkvStorage(hicache.HiCacheStorage):
             return
         self._metrics.count_abandoned(miss.reason, pages)
         keys = pages * len(self._pools[_KV].parts)
+        client = self._store.for_tenant(miss.tenant).client
         if miss.load_miss:
-            self._store.client.count_misses(miss.load_miss, keys)
+            client.count_misses(miss.load_miss, keys)
         else:
-            self._store.client.count_skipped_lookup(keys)
+            client.count_skipped_lookup(keys)
 
     def _hashes(self, page_hashes: Sequence[str]) -> list[bytes]:
         """Prefix each page hash with the fingerprint of the model and its weights.
@@ -594,7 +617,8 @@ class AkvStorage(hicache.HiCacheStorage):
             load = self._store.create_load(card, sum(map(block_size, values)), tokens)
         keys = self._cache_keys(transfer.name, [hashes[position] for position in wanted])
         will_store = prefetch is not None and self._thread.will_store
-        arrived = self._store.run(self._store.load(load, keys, values, keep_copy=not will_store))
+        store = self._store.for_tenant(self._thread.tenant)
+        arrived = store.run(store.load(load, keys, values, keep_copy=not will_store))
         self.prefetcher.review()
         return arrived // len(self._pools[transfer.name].parts), load.outcome or Outcome.FAILED
 
@@ -603,7 +627,8 @@ class AkvStorage(hicache.HiCacheStorage):
     ) -> tuple[int, Outcome]:
         parts = {name: Part() for pool in self._pools.values() for name in pool.parts}
         parts.update(self._parts(transfer, wanted, values))
-        result = self._store.run(self._store.store_parts(hashes, parts, allow_gaps=True))
+        store = self._store.for_tenant(self._thread.tenant)
+        result = store.run(store.store_parts(hashes, parts, allow_gaps=True))
         if result.behind_gap and transfer.hit_policy == PoolHitPolicy.ALL_PAGES:
             self._thread.found_gap = True
         return sum(position < result.end for position in wanted), result.outcome

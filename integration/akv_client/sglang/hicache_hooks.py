@@ -112,17 +112,16 @@ def _end_pipeline_step(finish: Callable[..., None], scheduler: Any) -> None:
 
 def _enqueue(add: Callable[..., None], scheduler: Any, request: Any, **options: Any) -> None:
     tag_request(scheduler, request, weight_tagger.identities)
-    if (
-        is_verification(request)
-        and (backend := _backend(scheduler.tree_cache))
-        and not backend.is_decode_server
-    ):
-        backend.verification.admit(scheduler, request)
+    if backend := _backend(scheduler.tree_cache):
+        backend.tenants.of_request(request)  # Fix the tenant before the lookup.
+        if is_verification(request) and not backend.is_decode_server:
+            backend.verification.admit(scheduler, request)
     add(scheduler, request, **options)
 
 
 def _report_requests(scheduler: Any) -> None:
     if backend := _backend(scheduler.tree_cache):
+        backend.tenants.observe_stores(scheduler.tree_cache)
         if backend.prompts:
             report = backend.verification
             backend.prompts.announce(scheduler, report.fingerprint, report.page_bytes[PoolName.KV])
@@ -186,9 +185,13 @@ def _prefetch(
     A verification request looks up its pages under `VerificationSalt.for_cards` instead of its own salt.
     """
     backend = _backend(tree)
-    if backend and last_hash is None:
+    if not backend:
+        return prefetch(tree, handle, node, tokens, last_hash, *rest, **options)
+    tenant = backend.tenants.of_key(options.get("cache_salt"), options.get("request_cache_salt"))
+    backend.tenants.note_prefetch(handle, tenant)
+    if last_hash is None:
         last_hash = chain_seed(options.get("extra_key"), options.get("cache_salt"))
-    if not backend or backend.is_decode_server:
+    if backend.is_decode_server:
         return prefetch(tree, handle, node, tokens, last_hash, *rest, **options)
     if _may_lack_tag(tree, options.get("extra_key")):
         return None
@@ -196,7 +199,7 @@ def _prefetch(
     result = prefetch(tree, handle, node, tokens, last_hash, *rest, **options)
     if tree.prefetch_outcome_stats_snapshot()["declined_rate_limited"] > skipped_before:
         # The skip is counted as a miss when the request is admitted, unless a later lookup replaces it.
-        skipped = Prefetch(len(tokens), state=State.SKIPPED)
+        skipped = Prefetch(len(tokens), state=State.SKIPPED, tenant=tenant)
         backend.prefetcher.add(handle, skipped)
         backend.verification.note_prefetch(options.get("cache_salt"), skipped)
     return result
@@ -205,6 +208,19 @@ def _prefetch(
 def _look_up(query: Callable[..., tuple[list[str], int]], controller: Any, operation: Any) -> Any:
     if not (backend := _backend(controller)):
         return query(controller, operation)
+    with backend.working_for(_find_tenant(backend, operation)):
+        return _look_up_in_akv(query, backend, controller, operation)
+
+
+def _find_tenant(backend: Any, operation: Any) -> str | None:
+    salts = (getattr(operation.token_ids, name, None) for name in ("cache_salt", "request_cache_salt"))
+    tenant: str | None = backend.tenants.of_key(*salts)
+    return tenant
+
+
+def _look_up_in_akv(
+    query: Callable[..., tuple[list[str], int]], backend: Any, controller: Any, operation: Any
+) -> tuple[list[str], int]:
     # A decode server cannot recompute a hit, which it has already reported to its prefill server. So record
     # only the hit's card, and track no misses.
     if backend.is_decode_server:
@@ -271,7 +287,7 @@ def _is_divisible(operation: Any) -> bool:
 def _settle(finish: Callable[..., None], tree: Any, handle: Any, fulfilled_tokens: int, reason: Any) -> None:
     if backend := _backend(tree):
         backend.prefetcher.settle(handle, fulfilled_tokens, _cause(tree, handle, reason))
-        backend.count_restored_tokens(fulfilled_tokens)
+        backend.count_restored_tokens(handle, fulfilled_tokens)
         entry = tree.ongoing_prefetch.get(handle)
         if entry and reason in (SHORT_LOAD, DEADLINE) and not _is_divisible(entry.operation):
             prefetch = getattr(entry.operation, "akv_prefetch", Prefetch(0))
@@ -403,7 +419,7 @@ def _run_loads(run_one_by_one: Callable[..., None], controller: Any) -> None:
 
 def _start_load(backend: Any, controller: Any, operation: Any) -> Future[None]:
     if not hasattr(operation, "akv_prefetch"):  # This rank did not run the operation's lookup.
-        operation.akv_prefetch = Prefetch(0)
+        operation.akv_prefetch = Prefetch(0, tenant=_find_tenant(backend, operation))
     prefetch = operation.akv_prefetch
     transfers = operation.pool_transfers or ()
     pools = [PoolName.KV, *(other.name for other in transfers if other.indices_from_pool == PoolName.KV)]
@@ -459,10 +475,19 @@ def _will_store_hit(controller: Any, operation: Any) -> bool:
 
 
 def _store_node(store: Callable[..., None], controller: Any, operation: Any) -> None:
-    store(controller, operation)
     backend = _backend(controller)
+    if not backend or backend.is_decode_server:
+        store(controller, operation)
+        return
+    try:
+        tenant = backend.tenants.of_store(operation.id)
+    except KeyError:  # A tenant's clear would not reach pages that were stored without the tenant.
+        logger.warning("akv: dropped a store, because SGLang did not report its request in time")
+        return
+    with backend.working_for(tenant):
+        store(controller, operation)
     # In `buffer_only` mode, the host pool does not keep the earlier pages, so they cannot be stored again.
-    if backend and backend.take_gap() and controller.host_memory_mode == "cache":
+    if backend.take_gap() and controller.host_memory_mode == "cache":
         one_page_short = (len(operation.hash_value) - 1) * controller.page_size
         operation.completed_tokens = min(operation.completed_tokens, one_page_short)
 

@@ -32,6 +32,7 @@ INTERFACES = [
     *members(_CONTROLLER, "pp_prefetch_command_group", "prefetch_capacity_limit", "prefetch_rate_limited"),
     *members(_OPERATION, "completed_tokens", "deadline_expired"),
     *members(_REQUEST, "cached_tokens_device", "cached_tokens_host", "cached_tokens_storage"),
+    f"{_REQUEST}._user_cache_salt",
     f"{_SCHEDULER}._prefetch_kvcache",
     f"{_STORAGE}:HiCacheStorage.requires_rank_local_backup",
 ]

@@ -11,13 +11,15 @@ from sglang.srt.managers.utils import is_health_check_generate_req
 from sglang.srt.mem_cache.hicache_storage import HiCacheStorageConfig
 
 from akv_client.sglang.page_identity import name_settings
+from akv_client.sglang.tenants import RequestTenants
 from akv_client.usage.meter import Engine, Meter, Prompt
 
 
 class PromptCounter:
     """Reports for one engine, on its first rank. Only `note_hit` may be called off the scheduler's thread."""
 
-    def __init__(self, meter: Meter, config: HiCacheStorageConfig) -> None:
+    def __init__(self, meter: Meter, config: HiCacheStorageConfig, tenants: RequestTenants) -> None:
+        self._tenants = tenants
         self._meter = meter
         self._config = config
         self._parts: Mapping[str, str] = {}
@@ -56,7 +58,7 @@ class PromptCounter:
                 request.akv_is_counted = True
                 prompt = self._describe(request)
                 self._meter.count_prompt(prompt)
-                self._meter.count_saving(prompt.restored)
+                self._meter.count_saving(prompt.restored, prompt.tenant)
 
     def flush(self) -> None:
         self._meter.flush()
@@ -72,4 +74,5 @@ class PromptCounter:
             memory_end=memory_end,
             own_end=own_end,
             prefix=hash((request.extra_key, request.cache_salt, *tokens[: self._min_tokens - 1])),
+            tenant=self._tenants.of_request(request),
         )

@@ -50,11 +50,11 @@ async def give_to_backlog(
         earlier = _prefix(part, positions[0], dialog.backlog_ends.get(name))
         prefix = _keys(hashes, name, earlier)
         if allow_gaps and prefix and not part.trailing and dialog.backlog_ends.get(name) != positions[0]:
-            prefix = await _on_this_server(gateway, prefix)
+            prefix = await _on_this_server(gateway, dialog, prefix)
             verdict = verdict if len(prefix) == len(earlier) else Verdict.BEHIND_GAP
         buffers = [part.blocks[position] for position in positions]
         submit = partial(
-            gateway.client.submit_put,
+            dialog.client.submit_put,
             _keys(hashes, name, positions),
             buffers,
             prefix,
@@ -80,9 +80,7 @@ async def wait_for_backlog(gateway: Gateway, dialogs: Iterable[Dialog], deadline
     for dialog in dialogs:
         keys = [part_key(dialog.hashes[end - 1], name) for name, end in dialog.backlog_ends.items()]
         # The gateway answers an anchored lookup only when none of its keys is in the backlog.
-        submit = partial(
-            gateway.client.submit_exists, keys, anchor=dialog.hashes[dialog.backlog_anchored - 1]
-        )
+        submit = partial(dialog.client.submit_exists, keys, anchor=dialog.hashes[dialog.backlog_anchored - 1])
         while keys and not (await gateway.call("store", submit, list[bool](), deadline)).card:
             before, written = written, gateway.client.stats(timeout=gateway.io_timeout).get("bytes_written")
             if written == before or time.monotonic() > deadline:
@@ -98,7 +96,7 @@ def _anchor(gateway: Gateway, dialog: Dialog, hashes: Sequence[bytes]) -> bytes:
     anchored = dialog.backlog_anchored
     if anchored < len(hashes):
         added = hashes[max(anchored - 1, 0) :]
-        gateway.client.submit_anchor(added, extend=anchored > 0, memory_only=True, timeout=gateway.io_timeout)
+        dialog.client.submit_anchor(added, extend=anchored > 0, memory_only=True, timeout=gateway.io_timeout)
         dialog.backlog_anchored = len(hashes)
     return dialog.hashes[dialog.backlog_anchored - 1]
 
@@ -118,7 +116,7 @@ def _keys(hashes: Sequence[bytes], name: bytes, positions: Iterable[int]) -> lis
     return [part_key(hashes[position], name) for position in positions]
 
 
-async def _on_this_server(gateway: Gateway, keys: list[bytes]) -> list[bytes]:
+async def _on_this_server(gateway: Gateway, dialog: Dialog, keys: list[bytes]) -> list[bytes]:
     """Return the keys that need no peer. The gateway sees no gap in such a prefix, and writes the PUT."""
-    reply = await gateway.call("lookup", partial(gateway.client.submit_exists, keys), miss=list[bool]())
+    reply = await gateway.call("lookup", partial(dialog.client.submit_exists, keys), miss=list[bool]())
     return list(compress(keys, reply.own_keys or reply.value))

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import copy
 import logging
 import math
+import threading
 import time
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
@@ -16,7 +18,7 @@ from akv_client.request import Request
 from akv_client.transfer.backlog import wait_for_backlog
 from akv_client.transfer.card_queue import TRICKLE_TOKENS_PER_SECOND, Outcome, Transfer
 from akv_client.transfer.dialogs import Dialogs
-from akv_client.transfer.gateway import Block, Gateway, Reply, block_size
+from akv_client.transfer.gateway import Block, Gateway, Reply, block_size, client_of
 from akv_client.transfer.parts import Part
 from akv_client.transfer.rate import Rate
 from akv_client.transfer.runner import Piece, TransferRunner
@@ -65,7 +67,20 @@ class BlockStore:
         self.runner = TransferRunner(self._gateway, self._loop)
         self._dialogs = Dialogs(self._gateway)
         self._writer = Writer(self._gateway, self.runner, self._dialogs)
-        self._closed = False
+        self._closed = threading.Event()
+        self._tenant: str | None = None
+
+    def for_tenant(self, tenant: str | None) -> BlockStore:
+        """Return a view whose lookups, loads, stores and `client` apply to a tenant, or to none.
+
+        The view shares the connection, the thread, the cards' queues and the statistics with this store.
+        """
+        if tenant == self._tenant:
+            return self
+        view = copy.copy(self)
+        view._tenant = tenant
+        view.client = client_of(self._gateway.client, tenant)
+        return view
 
     def submit(self, task: Task[_T]) -> Future[_T]:
         """Start a task in the background. Tasks start in the order of these calls.
@@ -199,7 +214,7 @@ class BlockStore:
         Returns:
             The outcome, and the position in `hashes` before which all offered blocks are stored.
         """
-        return await self._writer.store(hashes, parts, allow_gaps)
+        return await self._writer.store(hashes, parts, allow_gaps, self._tenant)
 
     @property
     def stores_wait_for_cards(self) -> bool:
@@ -217,7 +232,7 @@ class BlockStore:
 
     def stored_until(self, hashes: Sequence[bytes]) -> Mapping[bytes, int]:
         """Return the `Dialog.stored_until` of a prompt's recent stores. Only a task may call this method."""
-        return self._dialogs.find(hashes).stored_until
+        return self._dialogs.find(hashes, self._tenant).stored_until
 
     # Memory and lifetime
 
@@ -233,7 +248,7 @@ class BlockStore:
         """
         warn_at = time.monotonic() + HUNG_DRIVE_SECONDS
         while self.is_busy(buffers):
-            if self._closed:
+            if self._closed.is_set():
                 return False
             await next_poll()
             if time.monotonic() > warn_at:
@@ -245,5 +260,5 @@ class BlockStore:
 
     def close(self) -> None:
         """Disconnect, and block until the unfinished tasks have completed with misses."""
-        self._closed = True
+        self._closed.set()
         self._loop.close()

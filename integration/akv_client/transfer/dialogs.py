@@ -10,8 +10,9 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import compress, islice
 
+from akv_client.client import Client
 from akv_client.identity.keys import part_key
-from akv_client.transfer.gateway import Gateway
+from akv_client.transfer.gateway import Gateway, client_of
 from akv_client.transfer.parts import Part
 
 # A `Dialog` expires after this time, so that its next store looks up the whole prefix again and passes it to
@@ -35,6 +36,7 @@ class Dialog:
 
     Attributes:
         hashes: The block hashes of the longest version of the prompt so far.
+        client: The client for the blocks of `tenant`.
         anchored: The number of leading hashes that are anchored on `card`. See `Client.anchor`.
         stored_until: By part name, the last position of the prefix that is on `card`. Parts with
             `Part.trailing` have no entry.
@@ -45,6 +47,8 @@ class Dialog:
 
     hashes: Sequence[bytes]
     created: float
+    tenant: str | None
+    client: Client
     card: int = 0
     anchored: int = 0
     stored_until: dict[bytes, int] = field(default_factory=dict)
@@ -89,8 +93,8 @@ class Dialogs:
     def __iter__(self) -> Iterator[Dialog]:
         return iter(self._recent)
 
-    def find(self, hashes: Sequence[bytes]) -> Dialog:
-        """Return the dialog that `hashes` extends or is a prefix of. If there is none, create a dialog."""
+    def find(self, hashes: Sequence[bytes], tenant: str | None) -> Dialog:
+        """Return the tenant's dialog that `hashes` extends or is a prefix of, or else create a dialog."""
         now = time.monotonic()
         while self._recent and now - self._recent[0].created > _RECHECK_SECONDS:
             self._recent.popleft()
@@ -99,10 +103,11 @@ class Dialogs:
                 continue
             # As in `is_prefix`, whose calls would be slow for many dialogs with one system prompt.
             last = min(len(dialog.hashes), len(hashes)) - 1
-            if dialog.hashes[last] == hashes[last]:
+            # The same prompt has another tenant once its salt has been added to the list of tenants.
+            if dialog.hashes[last] == hashes[last] and dialog.tenant == tenant:
                 dialog.hashes = max(hashes, dialog.hashes, key=len)
                 return dialog
-        self._recent.append(Dialog(hashes, now))
+        self._recent.append(Dialog(hashes, now, tenant, client_of(self._gateway.client, tenant)))
         return self._recent[-1]
 
     def forget(self) -> None:
@@ -125,16 +130,16 @@ class Dialogs:
         """
         anchored = min(dialog.anchored, len(hashes))
         if anchored and (placement := await self._check_new_blocks(dialog, hashes, parts, anchored)):
-            if anchored < len(hashes) and not await self._anchor(hashes[anchored - 1 :], extend=True):
+            if anchored < len(hashes) and not await self._anchor(dialog, hashes[anchored - 1 :], extend=True):
                 return None
             dialog.anchored = max(dialog.anchored, len(hashes))
             return placement
 
-        if not await self._anchor(hashes, extend=False):
+        if not await self._anchor(dialog, hashes, extend=False):
             return None
         # This lookup also makes the gateway copy blocks that it finds on other cards to the anchor's card.
         wanted = {name: {*part.positions(len(hashes)), *part.blocks} for name, part in parts.items()}
-        placement = await self._look_up(hashes, wanted, anchor=hashes[-1])
+        placement = await self._look_up(dialog, hashes, wanted, anchor=hashes[-1])
         if not placement.card:
             return None
         dialog.card = placement.card
@@ -143,7 +148,7 @@ class Dialogs:
         return placement
 
     async def find_elsewhere(
-        self, hashes: Sequence[bytes], parts: Mapping[bytes, Part], placement: Placement
+        self, dialog: Dialog, hashes: Sequence[bytes], parts: Mapping[bytes, Part], placement: Placement
     ) -> None:
         """Search other servers and the memory tier for a placement's holes, and update its `elsewhere`.
 
@@ -154,7 +159,7 @@ class Dialogs:
         if not holes:
             return
         keys = [part_key(hashes[position], name) for name, position in holes.items()]
-        submit = partial(self._gateway.client.submit_exists, keys)
+        submit = partial(dialog.client.submit_exists, keys)
         reply = await self._gateway.call("lookup", submit, miss=[False] * len(keys))
         for name in compress(holes, reply.value):
             placement.elsewhere[name] = {holes[name]}
@@ -185,7 +190,7 @@ class Dialogs:
                 wanted[name] = {position for position in part.blocks if position not in known[name]}
                 wanted[name].update(known[name][-1:], positions[count:])
 
-        placement = await self._look_up(hashes, wanted, anchor=hashes[anchored - 1])
+        placement = await self._look_up(dialog, hashes, wanted, anchor=hashes[anchored - 1])
         if placement.card != dialog.card:
             return None
         for name, positions in known.items():
@@ -195,16 +200,16 @@ class Dialogs:
             placement.stored[name].update(position for position in needed if position in positions)
         return placement
 
-    async def _anchor(self, hashes: Sequence[bytes], *, extend: bool) -> bool:
-        submit = partial(self._gateway.client.submit_anchor, hashes, extend=extend)
+    async def _anchor(self, dialog: Dialog, hashes: Sequence[bytes], *, extend: bool) -> bool:
+        submit = partial(dialog.client.submit_anchor, hashes, extend=extend)
         return (await self._gateway.call("store", submit, miss=False)).value
 
     async def _look_up(
-        self, hashes: Sequence[bytes], wanted: Mapping[bytes, set[int]], anchor: bytes
+        self, dialog: Dialog, hashes: Sequence[bytes], wanted: Mapping[bytes, set[int]], anchor: bytes
     ) -> Placement:
         ordered = {name: sorted(positions) for name, positions in wanted.items()}
         keys = [part_key(hashes[position], name) for name in ordered for position in ordered[name]]
-        submit = partial(self._gateway.client.submit_exists, keys, anchor=anchor)
+        submit = partial(dialog.client.submit_exists, keys, anchor=anchor)
         reply = await self._gateway.call("lookup", submit, miss=[False] * len(keys))
         found = iter(reply.value)
         stored = {name: set(compress(ordered[name], islice(found, len(ordered[name])))) for name in ordered}

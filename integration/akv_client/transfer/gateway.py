@@ -45,6 +45,11 @@ def block_size(block: Block) -> int:
     return sum(piece.nbytes for piece in block) if isinstance(block, list) else block.nbytes
 
 
+def client_of(client: Client, tenant: str | None) -> Client:
+    """Return a client for the blocks and counts of a tenant, or `client` for requests without a tenant."""
+    return client if tenant is None else client.for_tenant(tenant)
+
+
 @dataclass(frozen=True)
 class Reply(Generic[_T]):
     """The result of a request.

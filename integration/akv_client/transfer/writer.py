@@ -111,13 +111,14 @@ class Writer:
         return bool(self._writing_through) or not (self._client.has_backlog and self._client.connected)
 
     async def store(
-        self, hashes: Sequence[bytes], parts: Mapping[bytes, Part], allow_gaps: bool
+        self, hashes: Sequence[bytes], parts: Mapping[bytes, Part], allow_gaps: bool, tenant: str | None
     ) -> StoreResult:
         """See `BlockStore.store_parts`."""
         if not any(block_size(block) for part in parts.values() for block in part.blocks.values()):
             return StoreResult(Outcome.COMPLETE, len(hashes))
         chained = {position for part in parts.values() if not part.trailing for position in part.blocks}
-        store = _Store(hashes, parts, self._dialogs.find(hashes), chained, allow_gaps, time.monotonic())
+        dialog = self._dialogs.find(hashes, tenant)
+        store = _Store(hashes, parts, dialog, chained, allow_gaps, time.monotonic())
         store.after = [earlier for earlier in self._stores if self._precedes(earlier, store)]
         self._stores.append(store)
         try:
@@ -197,7 +198,7 @@ class Writer:
             placement = await self._dialogs.place(store.dialog, store.hashes, store.parts)
             if placement is None:
                 return Outcome.FAILED
-            await self._dialogs.find_elsewhere(store.hashes, store.parts, placement)
+            await self._dialogs.find_elsewhere(store.dialog, store.hashes, store.parts, placement)
             hole = min(placement.holes(store.parts).values(), default=len(store.hashes))
             # If an earlier store of another dialog with the same prefix is about to write the missing block,
             # wait for that store and look up again.
@@ -277,7 +278,7 @@ class Writer:
             prefix = [] if parent < 0 else [parent]
             if is_first and batch.start == 0:
                 prefix[:0] = sorted(position for position in stored if position < parent)
-            return self._client.submit_put(
+            return store.dialog.client.submit_put(
                 [part_key(store.hashes[position], name) for position in positions[batch]],
                 buffers[batch],
                 [part_key(store.hashes[position], name) for position in prefix],

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections import defaultdict
 from collections.abc import Hashable, Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -10,6 +11,7 @@ from typing import Any
 from akv_client._protocol.wire import printable_name
 from akv_client.client import Client
 from akv_client.restore.prefill_cost import PrefillCost
+from akv_client.transfer.gateway import client_of
 from akv_client.usage.changes import Change, find_changes
 from akv_client.usage.repeats import Repeats
 from akv_client.values import TokenSource
@@ -49,6 +51,7 @@ class Prompt:
         memory_end: The position up to which the load read only the memory tier.
         own_end: The position up to which the load read only the memory tier and the gateway's own cards.
         prefix: Identifies the start of the prompt. None if the request bypasses akv.
+        tenant: The tenant for which the tokens count, if any.
     """
 
     tokens: int
@@ -57,6 +60,7 @@ class Prompt:
     memory_end: int
     own_end: int
     prefix: Hashable | None
+    tenant: str | None = None
 
     def by_source(self) -> dict[TokenSource, int]:
         start, stop = self.restored.start, self.restored.stop
@@ -69,6 +73,14 @@ class Prompt:
             TokenSource.OTHER_CARD: len(self.restored) - from_server,
             TokenSource.COMPUTED: self.tokens - self.cached,
         }
+
+
+@dataclass
+class _Saving:
+    """Restored tokens whose prefill time has not been reported, and the sum of their positions."""
+
+    tokens: int = 0
+    positions: float = 0.0
 
 
 class Meter:
@@ -96,8 +108,7 @@ class Meter:
         # An engine that restores all of its prompts never measures its prefill, so an earlier run's
         # measurement stands in. Without one, the restored tokens are added up until there is a measurement.
         self._earlier_cost: tuple[float, float] | None = None
-        self._unpriced_tokens = 0
-        self._unpriced_positions = 0.0
+        self._unpriced: dict[str | None, _Saving] = defaultdict(_Saving)  # By tenant.
         self._has_news = False
         self._flushed_cost: tuple[float, float] | None = None
 
@@ -135,7 +146,7 @@ class Meter:
 
     def count_prompt(self, prompt: Prompt) -> None:
         """Count a prompt once, when the engine counts it. Call `flush` afterwards."""
-        self._client.count_prompt_tokens(prompt.by_source())
+        client_of(self._client, prompt.tenant).count_prompt_tokens(prompt.by_source())
         self._has_news = True
         self._prompts += 1
         if prompt.restored or self._prompts > _MAX_COLD_PROMPTS:
@@ -150,11 +161,12 @@ class Meter:
             # A prompt's last token is always computed.
             self._repeats.add_long(prompt.prefix, was_cached=prompt.cached >= engine.min_tokens - 1)
 
-    def count_saving(self, restored: range) -> None:
+    def count_saving(self, restored: range, tenant: str | None = None) -> None:
         """Count the positions that a request loaded instead of computing them. Call `flush` afterwards."""
         self._has_news = True
-        self._unpriced_tokens += len(restored)
-        self._unpriced_positions += len(restored) * (restored.start + restored.stop) / 2
+        if restored:
+            self._unpriced[tenant].tokens += len(restored)
+            self._unpriced[tenant].positions += len(restored) * (restored.start + restored.stop) / 2
 
     def flush(self) -> None:
         """Send the time that the counted restores have saved, and the engine's state if it has changed."""
@@ -165,11 +177,10 @@ class Meter:
         self._flushed_cost = cost
         if cost is not None:
             first_token, growth = cost
-            self._client.count_saved_prefill(
-                first_token * self._unpriced_tokens + growth * self._unpriced_positions
-            )
-            self._unpriced_tokens = 0
-            self._unpriced_positions = 0.0
+            for tenant, saving in self._unpriced.items():
+                seconds = first_token * saving.tokens + growth * saving.positions
+                client_of(self._client, tenant).count_saved_prefill(seconds)
+            self._unpriced.clear()
         if self._engine is None:
             return
         state: dict[str, object] = {

@@ -66,6 +66,7 @@ class _Source:
     """
 
     keys: RequestKeys
+    tenant: str | None
     tables: compat.BlockTables
     limit: int
     prefix: int
@@ -144,7 +145,8 @@ class Stores:
         self._sources: dict[str, _Source] = {}
         self._stores: dict[int, _Store] = {}
         self._unsent: list[_Store] = []
-        self._in_flight: set[bytes] = set()  # The hashes of the full-attention chunks in `_stores`.
+        # The tenants and hashes of the full-attention chunks in `_stores`.
+        self._in_flight: set[tuple[str | None, bytes]] = set()
         self._blocks_are_requested = False
         self._credit = WaitCredit(_MAX_CREDIT_SECONDS, _WAIT_FRACTION)
         self._step_started_at = time.monotonic()
@@ -162,7 +164,9 @@ class Stores:
 
     # Choosing chunks
 
-    def add(self, keys: RequestKeys, tables: compat.BlockTables, limit: int, found: Found) -> None:
+    def add(
+        self, keys: RequestKeys, tables: compat.BlockTables, limit: int, found: Found, tenant: str | None
+    ) -> None:
         """Start storing a request's chunks. Call in the first step that computes the request.
 
         Args:
@@ -170,6 +174,7 @@ class Stores:
             tables: The request's block tables, which vLLM keeps up to date.
             limit: The token position beyond which nothing is stored.
             found: The chunks and the latest checkpoint that are already on the cards.
+            tenant: The request's tenant, if it has one.
         """
         start = keys.request.num_computed_tokens
         cached = round_down(start, self._geometry.chunk_tokens)
@@ -182,7 +187,7 @@ class Stores:
             if start < found.hit and found.memory_limit < found.hit:
                 checkpoint = 0
         self._sources[keys.request.request_id] = _Source(
-            keys, tables, limit, prefix, checkpoint, start, cached - 1, range(local_prefix, prefix)
+            keys, tenant, tables, limit, prefix, checkpoint, start, cached - 1, range(local_prefix, prefix)
         )
         # Also announce the prefix that is already stored, possibly by another engine. A router stops matching
         # a prompt at the first block that this engine has not announced.
@@ -243,14 +248,15 @@ class Stores:
             return start
         hashes = source.keys.hashes()
         chunk_tokens = self._geometry.chunk_tokens
-        while start < end and hashes[start // chunk_tokens] in self._in_flight:
+        while start < end and (source.tenant, hashes[start // chunk_tokens]) in self._in_flight:
             start += chunk_tokens
         spans = self._geometry.prefix(start, end)
         blocks = {span: self._blocks_of(source, span) for span in spans}
         if not self._create_job(source, blocks):
             return start
         self._unsent[-1].job.is_copy = is_copy
-        self._in_flight.update(hashes[start // chunk_tokens : end // chunk_tokens])
+        new_hashes = hashes[start // chunk_tokens : end // chunk_tokens]
+        self._in_flight.update((source.tenant, each) for each in new_hashes)
         return end
 
     def _store_remote_chunks(self, source: _Source) -> None:
@@ -316,6 +322,7 @@ class Stores:
         extents = [Extent(span, [block.block_id for block in spans[span]]) for span in spans]
         hashes = source.keys.hashes()[: max(span.end for span in spans) // self._geometry.chunk_tokens]
         job = Job(next(self._numbers), source.keys.request.request_id, self._geometry, hashes, extents)
+        job.tenant = source.tenant
         workers = self._config.parallel_config.world_size
         self._stores[job.number] = _Store(job, source.keys, blocks, workers, workers)
         self._unsent.append(self._stores[job.number])
@@ -363,7 +370,7 @@ class Stores:
         del self._stores[store.job.number]
         if not store.is_checkpoint:
             first = store.job.extents[0].span.start // self._geometry.chunk_tokens
-            self._in_flight.difference_update(store.job.hashes[first:])
+            self._in_flight.difference_update((store.job.tenant, each) for each in store.job.hashes[first:])
 
     def take_events(self) -> list[KVCacheEvent]:
         """Return the KV events since the previous call."""

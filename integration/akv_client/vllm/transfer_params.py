@@ -7,14 +7,17 @@ therefore treats each parameter that this module does not list as one that can c
 
 from __future__ import annotations
 
+import json
 import sys
+from typing import Any
 
 from vllm.v1.request import Request
 
 from akv_client.vllm.messages import Siblings
 
 # The parameters of akv and of vLLM's CPU tier.
-_OFFLOADING = frozenset({"kv_load_tiers", "max_load_tokens", "max_offload_tokens"})
+_LIMITS = ("max_load_tokens", "max_offload_tokens")
+_OFFLOADING = frozenset({"kv_load_tiers", *_LIMITS})
 # The parameters with which NIXL, Mooncake and MoRI-IO find the other engine of a disaggregated request. These
 # parameters do not change the KV that this engine computes.
 _DISAGGREGATION = frozenset(
@@ -54,13 +57,21 @@ _DISAGGREGATION = frozenset(
 def screen_params(request: Request, siblings: Siblings) -> set[str]:
     """Remove the parameters of a new request that none of the engine's connectors can need.
 
+    An invalid limit becomes 0, also for vLLM's CPU tier, because its sender may have meant to opt out.
+
     Returns:
         The names of the unknown parameters that the request keeps, because a foreign connector may need them.
     """
     params = request.kv_transfer_params
     if not isinstance(params, dict):  # A client can pass any value through `vllm_xargs`.
-        request.kv_transfer_params = None
-        return set()
+        params = _decode_limits(params)
+    # `vllm_xargs` takes no dictionary, so its users may give a limit directly.
+    extra_args = (request.sampling_params and request.sampling_params.extra_args) or {}
+    for name in _LIMITS:
+        limits = [each[name] for each in (params, extra_args) if each.get(name) is not None]
+        if limits:
+            params[name] = min(limit if type(limit) is int and limit > 0 else 0 for limit in limits)
+    request.kv_transfer_params = params if params or params is request.kv_transfer_params else None
     if siblings is Siblings.FOREIGN:
         if isinstance(params.get("mrope_position_delta"), (list, dict)):
             del params["mrope_position_delta"]  # vLLM's workers would raise while they log the invalid value.
@@ -71,10 +82,23 @@ def screen_params(request: Request, siblings: Siblings) -> set[str]:
     return set()
 
 
+def _decode_limits(value: object) -> dict[str, Any]:
+    """Return the limits in parameters that are not a dictionary. Unreadable parameters store nothing."""
+    try:
+        params = json.loads(value or "null") if isinstance(value, str) else value
+    except (ValueError, RecursionError):
+        params = value
+    if params is None:
+        return {}
+    if not isinstance(params, dict):
+        return {"max_offload_tokens": 0}
+    return {name: params[name] for name in _LIMITS if name in params}
+
+
 def request_limit(request: Request, name: str) -> int:
-    """Return a token limit from a request's `kv_transfer_params`, or `sys.maxsize` if unset or invalid.
+    """Return a token limit from the `kv_transfer_params` of a screened request, or `sys.maxsize` if unset.
 
     `name` is `max_load_tokens` or `max_offload_tokens`. vLLM's own offloading uses the same parameters.
     """
     limit = (request.kv_transfer_params or {}).get(name)
-    return limit if type(limit) is int and limit >= 0 else sys.maxsize
+    return limit if isinstance(limit, int) else sys.maxsize

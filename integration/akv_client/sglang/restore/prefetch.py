@@ -44,6 +44,7 @@ class Miss(NamedTuple):
 
     tokens: int
     reason: str
+    tenant: str | None = None
 
     @property
     def load_miss(self) -> LoadMiss | None:
@@ -77,6 +78,7 @@ class Prefetch:
         card: The id of the card that has the end of the hit.
         state: FOUND or SKIPPED.
         local_prefixes: The starts of the hit that are nearer than `card`, the nearest and shortest first.
+        tenant: The request's tenant, if it has one.
 
     Attributes:
         load: Set from LOADING on, unless there was nothing to load.
@@ -90,9 +92,11 @@ class Prefetch:
         card: int = 0,
         state: State = State.FOUND,
         local_prefixes: Sequence[LocalPrefix] = (),
+        tenant: str | None = None,
     ) -> None:
         self.state = state
         self.card = card
+        self.tenant = tenant
         self.local_prefixes = local_prefixes
         self.load: PlannedLoad | None = None
         self.stop: Stop | None = None
@@ -165,7 +169,7 @@ class Prefetch:
         self._unsettled -= tokens
         if reason == SHORT_LOAD:
             reason = self.stop.reason if self.stop else FAILED
-        miss = Miss(0 if reason in _NO_MISS else tokens, reason)
+        miss = Miss(0 if reason in _NO_MISS else tokens, reason, self.tenant)
         if miss.tokens and self.miss_reason is None:
             self.miss_reason = reason
         return miss

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import re
 import time
+from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import compress, islice, takewhile
@@ -63,14 +64,17 @@ class Found:
 
 
 class Prompt(NamedTuple):
-    """The arguments `hashes` and `limit` of `look_up`, and the prompt's latest result."""
+    """The arguments `hashes`, `limit` and `tenant` of `look_up`, and the prompt's latest result."""
 
     hashes: Sequence[bytes]
     limit: int
     found: Found
+    tenant: str | None = None
 
 
-async def look_up(store: BlockStore, geometry: Geometry, hashes: Sequence[bytes], limit: int) -> Found:
+async def look_up(
+    store: BlockStore, geometry: Geometry, hashes: Sequence[bytes], limit: int, tenant: str | None = None
+) -> Found:
     """Look up a prompt within `lookup_timeout`. Run this coroutine with `store.submit`.
 
     Args:
@@ -78,24 +82,40 @@ async def look_up(store: BlockStore, geometry: Geometry, hashes: Sequence[bytes]
         geometry: The engine's division of prompts into chunks.
         hashes: The prompt's chunk hashes.
         limit: The last position at which the request may resume.
+        tenant: The request's tenant, if it has one.
 
     Returns:
         The stored part of the prompt. A chunk counts as a miss if the gateway does not reply in time.
     """
     deadline = time.monotonic() + store.options.lookup_timeout
-    return await _extend(store, geometry, Prompt(hashes, limit, Found()), deadline)
+    return await _extend(store.for_tenant(tenant), geometry, Prompt(hashes, limit, Found()), deadline)
 
 
 async def look_up_again(store: BlockStore, geometry: Geometry, prompts: Sequence[Prompt]) -> list[Found]:
     """Add the chunks that have been stored since the prompts' earlier lookups, within `lookup_timeout`.
 
-    If nothing was stored, this takes one request for all prompts. The gateway's hit ratio counts only the
-    newly found chunks, so that a prompt's misses count once however long the prompt waits.
+    If nothing was stored, this takes one round trip, with one request per tenant. The gateway's hit ratio
+    counts only the newly found chunks, so that a prompt's misses count once however long the prompt waits.
 
     Returns:
         One result per prompt, which is never shorter than the earlier result.
     """
     deadline = time.monotonic() + store.options.lookup_timeout
+    by_tenant: dict[str | None, list[Prompt]] = defaultdict(list)
+    for prompt in prompts:
+        by_tenant[prompt.tenant].append(prompt)
+    refreshes = {
+        tenant: store.submit(_refresh(store.for_tenant(tenant), geometry, of_tenant, deadline))
+        for tenant, of_tenant in by_tenant.items()
+    }
+    results = {tenant: iter(await completion(refresh)) for tenant, refresh in refreshes.items()}
+    return [next(results[prompt.tenant]) for prompt in prompts]
+
+
+async def _refresh(
+    store: BlockStore, geometry: Geometry, prompts: Sequence[Prompt], deadline: float
+) -> list[Found]:
+    """Do the work of `look_up_again` for the prompts of the tenant of `store`."""
     probes = [_probe_keys(geometry, prompt) for prompt in prompts]
     keys = list(dict.fromkeys(key for probe in probes for key in probe))
     answers = (await store.exists(keys, deadline)).value if keys else []
@@ -113,7 +133,7 @@ async def look_up_again(store: BlockStore, geometry: Geometry, prompts: Sequence
 
 def _probe_keys(geometry: Geometry, prompt: Prompt) -> list[bytes]:
     """Return a key of the first missing chunk, and a key of each checkpoint that would lengthen the hit."""
-    hashes, limit, found = prompt
+    hashes, limit, found, _ = prompt
     size = geometry.chunk_tokens
     length = len(hashes) * size
     keys = geometry.keys(hashes, geometry.prefix(found.prefix, min(found.prefix + size, length)))[:1]
@@ -201,7 +221,7 @@ async def _find_checkpoints(store: BlockStore, geometry: Geometry, prompt: Promp
     These are the last one anywhere, the last one on this server, and the last one in memory. The positions
     are searched from the end, in batches of increasing size.
     """
-    hashes, limit, found = prompt
+    hashes, limit, found, _ = prompt
     positions: Sequence[int] = range(limit, found.hit, -geometry.chunk_tokens)
     memory_end = found.memory_prefix(0)
     batch_size = _FIRST_SCAN_CHECKPOINTS

@@ -171,6 +171,7 @@ class Loads:
             next(self._numbers), request_id, self._geometry, hashes, extents, parts[-1].card, len(span)
         )
         job.priority = record.priority
+        job.tenant = record.tenant
         job.is_divided = self._readers.divide_loads
         job.nearer_parts = [(part.card, len(self._spans(part.span, span))) for part in parts[:-1]]
         return job

@@ -164,7 +164,9 @@ class Lookups:
             self._set_result(record, record.search.found)
             return
         prompt = self._prompt(record)
-        future = self._store.submit(look_up(self._store, self._geometry, prompt.hashes, prompt.limit))
+        future = self._store.submit(
+            look_up(self._store, self._geometry, prompt.hashes, prompt.limit, prompt.tenant)
+        )
         self._first_lookups[record] = _Lookup(future)
         record.search.fresh_until = time.monotonic() + _FRESH_SECONDS
 
@@ -239,4 +241,4 @@ class Lookups:
 
     def _prompt(self, record: Record) -> Prompt:
         limit = self._geometry.hit_limit(record.request.num_tokens)
-        return Prompt(record.search.hashes()[:], limit, record.search.found)
+        return Prompt(record.search.hashes()[:], limit, record.search.found, record.tenant)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from vllm.v1.request import Request
 
 from akv_client.client import Client
+from akv_client.transfer.gateway import client_of
 from akv_client.usage.meter import Meter, Prompt
 from akv_client.vllm.restore.record import Record
 
@@ -24,8 +25,8 @@ class PromptCounter:
         stats = None if request.num_preemptions else request.prefill_stats  # Only of the first prefill.
         loaded = stats.num_external_cached_tokens if stats else start - search.on_device
         restored = range(search.on_device, search.on_device + min(search.requested, loaded))
-        self._client.count_restored_tokens(len(restored))
-        self._meter.count_saving(restored)
+        client_of(self._client, record.tenant).count_restored_tokens(len(restored))
+        self._meter.count_saving(restored, record.tenant)
         if stats:
             self._uncounted[request] = Prompt(
                 tokens=stats.num_prompt_tokens,
@@ -34,6 +35,7 @@ class PromptCounter:
                 memory_end=search.found.memory_hit(restored.start),
                 own_end=search.found.own_hit,
                 prefix=next(iter(search.hashes()), None),
+                tenant=record.tenant,
             )
 
     def end_step(self) -> None:

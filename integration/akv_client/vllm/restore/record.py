@@ -164,6 +164,7 @@ class Record:
         max_load_tokens: The client's limit on the length of a load.
         min_load_tokens: A shorter hit is computed, unless `is_forced`.
         priority: The request's priority if vLLM schedules by priority, and otherwise 0. Lower is earlier.
+        tenant: The tenant that the request had when it arrived, if any.
         deferral: The reason why akv deferred the request at its latest offer, if it did.
         prefill: The positions that are neither computed nor expected from a cache.
         parts: The parts of the hit that have not been loaded, in the order of reading: from the memory tier,
@@ -181,6 +182,7 @@ class Record:
     max_load_tokens: int = sys.maxsize
     min_load_tokens: int = MIN_LOAD_TOKENS
     priority: int = 0
+    tenant: str | None = None
     state: State = State.SEARCHING
     deferral: Deferral | None = None
     search: Search = field(default_factory=Search)

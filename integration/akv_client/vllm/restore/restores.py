@@ -197,4 +197,5 @@ class Restores:
             chunk_tokens = self._geometry.chunk_tokens
             chunks = search.found.prefix // chunk_tokens - start // chunk_tokens
             slices = sum(len(self._geometry.slices[span.group]) for span in self._geometry.prefix(0, 1))
-            self._store.client.count_misses(search.miss_reason, chunks * slices)
+            client = self._store.for_tenant(record.tenant).client
+            client.count_misses(search.miss_reason, chunks * slices)

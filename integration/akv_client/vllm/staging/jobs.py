@@ -34,6 +34,7 @@ class Job:
         hashes: The prompt's chunk hashes, from its start to the end of the last extent.
         extents: The blocks to transfer. The extents of a group are in prompt order.
         is_copy: The job stores chunks that another server has, and some of which this server may have too.
+        tenant: The request's tenant, if it has one.
     """
 
     number: int
@@ -42,6 +43,7 @@ class Job:
     hashes: Sequence[bytes]
     extents: Sequence[Extent]
     is_copy: bool = field(default=False, kw_only=True)
+    tenant: str | None = field(default=None, kw_only=True)
 
 
 @dataclass

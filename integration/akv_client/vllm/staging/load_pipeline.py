@@ -149,7 +149,8 @@ class LoadPipeline:
         # Only the gateway can copy a checkpoint, because the request overwrites or frees those blocks.
         is_checkpoint = job.geometry.groups[batch.kv_slice.group].is_trailing
         will_store = job.will_store and transfer.card == job.card and not is_checkpoint
-        piece = self._store.plan_read(keys, batch.values(buffer), keep_copy=not will_store)
+        store = self._store.for_tenant(job.tenant)
+        piece = store.plan_read(keys, batch.values(buffer), keep_copy=not will_store)
         load.tasks.append(self._store.submit(self._run_batch(load, transfer, batch, buffer, piece)))
         return piece
 

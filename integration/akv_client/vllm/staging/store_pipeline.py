@@ -134,7 +134,7 @@ class StorePipeline:
 
     def _skip_stored(self, store: Store) -> bool:
         """Dequeue the leading batches that the card is known to have, and return True if none remains."""
-        stored_until = self._store.stored_until(store.job.hashes)
+        stored_until = self._store.for_tenant(store.job.tenant).stored_until(store.job.hashes)
         while store.queued:
             batch = store.queued[0]
             last = batch.chunks[-1]
@@ -174,7 +174,8 @@ class StorePipeline:
         for chunk, value in zip(batch.chunks, batch.values(buffer), strict=True):
             values[chunk.part(batch.kv_slice)][geometry.position(chunk)] = value
         parts = {name: Part(values[name], is_trailing[name]) for name in values}
-        result = await self._store.store_parts(job.hashes[: end // geometry.chunk_tokens], parts)
+        hashes = job.hashes[: end // geometry.chunk_tokens]
+        result = await self._store.for_tenant(job.tenant).store_parts(hashes, parts)
         return result.outcome
 
     def _drop(self, store: Store, metric: str) -> None:
