@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 from hashlib import blake2b
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
+
+T = TypeVar("T")
 
 MAX_NAME_BYTES = 128
-# A tenant is a child of its namespace. Its *full name* joins both names with this character, and stands for the
-# tenant wherever a namespace's name can: in keys, clears, counters and notices to cards.
+# A tenant is a child of its namespace. Its *full name* joins both names with this character, and stands for
+# the tenant wherever a namespace's name can: in keys, clears, counters and notices to cards.
 TENANT_SEPARATOR = "\x1f"
 # A slot plan can be large, because it lists every namespace that was cleared.
 MAX_PLAN_BYTES = 64 << 20
@@ -57,13 +59,34 @@ def split_name(name: str) -> tuple[str, str]:
     return namespace, tenant
 
 
+def is_tenant(name: str) -> bool:
+    return TENANT_SEPARATOR in name
+
+
+def of_kind(by_name: Mapping[str, T], *, tenants: bool) -> dict[str, T]:
+    """Return the entries of tenants, or those of namespaces. Each kind has limits of its own."""
+    return {name: value for name, value in by_name.items() if is_tenant(name) == tenants}
+
+
+def name_text(name: str) -> str:
+    """Format the name of a namespace or the full name of a tenant for a message."""
+    namespace, tenant = split_name(name)
+    return f"{namespace} (tenant {tenant})" if tenant else namespace
+
+
+def name_fields(name: str) -> dict[str, str]:
+    """Return the fields of a log line about a namespace or a tenant."""
+    namespace, tenant = split_name(name)
+    return {"namespace": namespace, "tenant": tenant} if tenant else {"namespace": namespace}
+
+
 def namespace_id(name: str) -> int:
     """Return the number by which envelopes and software cards identify a namespace."""
     return int.from_bytes(blake2b(b"akv-ns-1\0" + name.encode(), digest_size=16).digest()[:4], "little")
 
 
 def is_namespace_name(name: str) -> bool:
-    """Return True for 1 to `MAX_NAME_BYTES` bytes of UTF-8 without NUL."""
+    """Return True for 1 to `MAX_NAME_BYTES` bytes of UTF-8 without NUL. A tenant's full name qualifies."""
     return 1 <= len(name.encode()) <= MAX_NAME_BYTES and "\0" not in name
 
 
@@ -76,3 +99,10 @@ def check_namespace_name(name: str) -> str:
     if not is_namespace_name(name):
         raise ValueError(f"is not a namespace; write 1 to {MAX_NAME_BYTES} bytes without NUL")
     return name
+
+
+def check_own_name(name: str) -> str:
+    """Like `check_namespace_name`, for a user's input, which must not pass for the full name of a tenant."""
+    if is_tenant(name):
+        raise ValueError("is not a namespace; remove the control character U+001F")
+    return check_namespace_name(name)
