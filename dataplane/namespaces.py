@@ -9,7 +9,7 @@ import asyncio
 import json
 import os
 import threading
-from contextlib import suppress
+from collections import Counter
 from pathlib import Path
 from typing import Annotated
 
@@ -19,19 +19,47 @@ from controlplane.base.disk_errors import write_failure
 from controlplane.base.files import write_atomically
 from controlplane.base.logging import LogRateLimiter, get_logger
 from controlplane.base.tasks import take_event
-from controlplane.model.namespace_names import check_namespace_name
+from controlplane.model.namespace_names import check_namespace_name, is_tenant, split_name
 from dataplane._native import Dataplane
 from dataplane.generations import GenerationStore
 
-# A JSON list of the namespaces that have had a client on this gateway, with the most recent one last. No
-# block depends on the file, so a damaged file counts as empty.
+# A JSON list of the tenants' full names, and then of the namespaces, that have had a client on this gateway,
+# each with the most recent one last. No block depends on the file, so a damaged file counts as empty.
 NAMES_FILE = "namespace_names"
-MAX_NAMES = 1024
+# Together, these are as many as a card keeps shares for.
+MAX_NAMESPACES = 16_384
+MAX_TENANTS = 49_152
 # Limits the work that clients can cause by connecting or clearing in a loop.
 _PAUSE_SECONDS = 0.1
 _NAMES = TypeAdapter(list[Annotated[str, AfterValidator(check_namespace_name)]])
 
 log = get_logger("dataplane")
+
+
+def read_names(state_dir: Path) -> list[str]:
+    """Return the full names of the tenants and namespaces that have had a client on the gateway."""
+    try:
+        return keep_recent(_NAMES.validate_json((state_dir / NAMES_FILE).read_bytes()))
+    except (OSError, ValueError):
+        return []
+
+
+def keep_recent(names: list[str]) -> list[str]:
+    """Return the tenants and then the namespaces that fit the limits. `names` has the most recent one last.
+
+    Tenants displace no namespace, and only the namespaces with the most tenants lose any.
+    """
+    namespaces = [name for name in names if not is_tenant(name)]
+    tenants = [name for name in names if is_tenant(name)]
+    if len(tenants) > MAX_TENANTS:
+        seen: Counter[str] = Counter()
+        places = {}
+        for name in reversed(tenants):
+            seen[_namespace_of(name)] += 1
+            places[name] = seen[_namespace_of(name)]
+        kept = set(sorted(places, key=places.__getitem__)[:MAX_TENANTS])
+        tenants = [name for name in tenants if name in kept]
+    return [*tenants, *namespaces[-MAX_NAMESPACES:]]
 
 
 class NamespacePublisher:
@@ -47,9 +75,7 @@ class NamespacePublisher:
         self._dataplane = dataplane
         self._generations = generations
         self._path = state_dir / NAMES_FILE
-        self._served: list[str] = []
-        with suppress(OSError, ValueError):
-            self._served = _NAMES.validate_json(self._path.read_bytes())[-MAX_NAMES:]
+        self._served = read_names(state_dir)
         self._saved = set(self._served)
         self._save_lock = threading.Lock()
         self._changed = asyncio.Event()
@@ -79,15 +105,17 @@ class NamespacePublisher:
     def _add_opened(self) -> None:
         opened = self._dataplane.namespaces.take_opened()
         earlier = [name for name in self._served if name not in opened]
-        self._served = [*earlier, *opened][-MAX_NAMES:]
+        self._served = keep_recent([*earlier, *opened])
 
     def _choose(self) -> tuple[set[str], set[str]]:
         """Return the namespaces to publish with their names, and those to publish without."""
-        tenants = self._dataplane.tenants()
-        # If this gateway has secrets, the cleared namespaces without one belong to other gateways. The
-        # control plane knows the names of cleared namespaces, which can be too many for a card.
-        cleared = set() if tenants else self._generations.cleared_names()
-        named = {*self._served, *tenants}
+        with_secret = self._dataplane.tenants()
+        named = {*self._served, *with_secret}
+        # The control plane knows the names of cleared namespaces, which can be too many for a card.
+        cleared = self._generations.cleared_names()
+        if with_secret:
+            # The cleared namespaces without a secret belong to other gateways.
+            cleared = {name for name in cleared if _namespace_of(name) in with_secret}
         if not self._shares_cards:
             return named, cleared
         # Publishing a private generation would retire the blocks that the other gateways use.
@@ -107,3 +135,7 @@ class NamespacePublisher:
                     log.warning("Names of namespaces not saved", file=str(self._path), reason=reason)
             else:
                 self._saved = set(served)
+
+
+def _namespace_of(name: str) -> str:
+    return split_name(name)[0]

@@ -17,6 +17,8 @@ from controlplane.base.text import printable
 from controlplane.model.nvme import CardPath
 
 MAX_OUTPUT_BYTES = 512 << 10
+# A card lists up to 65,536 namespaces and tenants, whose names have up to 128 bytes.
+MAX_LISTING_BYTES = 32 << 20
 # Allowance for process startup, on top of akv-nvme's own timeouts for Identify and for the SMART log.
 START_SECONDS = 5.0
 _MAX_UINT64 = 2**64 - 1
@@ -54,11 +56,11 @@ class DriveWrites:
 
 @dataclass(frozen=True, slots=True)
 class StoredNamespace:
-    """A namespace of the cache that has blocks on a software card.
+    """A namespace or tenant that has blocks on a software card. A namespace's bytes exclude its tenants'.
 
     Attributes:
         id: The `namespace_id` of its name.
-        name: The name as far as gateways have sent it since the card started.
+        name: The full name as far as gateways have sent it since the card started.
         live_bytes: The space of the blocks that clients can reach.
         retired_bytes: The space of the blocks that a clear or a change of the secret has made unreachable.
     """
@@ -125,7 +127,8 @@ class CardIdentifier:
             arguments.append("--cache-namespaces")
         try:
             command = [resolve_command(self.command[0]), *self.command[1:], *arguments]
-            result = await run_bounded(command, 2 * self.timeout + START_SECONDS, MAX_OUTPUT_BYTES)
+            limit = MAX_LISTING_BYTES if self.lists_cache_namespaces else MAX_OUTPUT_BYTES
+            result = await run_bounded(command, 2 * self.timeout + START_SECONDS, limit)
         except CommandError as error:
             raise IdentifyError(str(error)) from error
         if result.code != 0:

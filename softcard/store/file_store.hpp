@@ -58,10 +58,10 @@ class FileStore final : public Store {
   [[nodiscard]] bool touch(const nvme::KvKey& key, EvictionPolicy::Use use) override {
     return index_.touch(key, use);
   }
-  [[nodiscard]] std::vector<NamespaceUsage> usage() const override { return index_.usage(); }
-  void set_live_tag(std::uint32_t namespace_id, std::uint8_t tag) override {
-    index_.set_live_tag(namespace_id, tag);
+  [[nodiscard]] std::vector<NamespaceUsage> usage(std::uint32_t first_id, std::size_t limit) const override {
+    return index_.usage(first_id, limit);
   }
+  [[nodiscard]] bool announce(const nvme::NamespaceState& state) override { return index_.announce(state); }
   [[nodiscard]] nvme::Status put(const nvme::KvKey& key, Value value, std::uint8_t options = 0) override;
   // Like put() or remove(), but usually returns before the record is written. The requests for a key take
   // effect in call order. Call poll() or drain() afterwards.

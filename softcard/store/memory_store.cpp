@@ -88,14 +88,14 @@ StoreStats MemoryStore::stats() const noexcept {
           .eviction_age = policy_.eviction_age()};
 }
 
-std::vector<NamespaceUsage> MemoryStore::usage() const {
+std::vector<NamespaceUsage> MemoryStore::usage(std::uint32_t first_id, std::size_t limit) const {
   const std::lock_guard lock(mutex_);
-  return policy_.usage();
+  return policy_.shares().usage(first_id, limit);
 }
 
-void MemoryStore::set_live_tag(std::uint32_t namespace_id, std::uint8_t tag) {
+bool MemoryStore::announce(const nvme::NamespaceState& state) {
   const std::lock_guard lock(mutex_);
-  policy_.set_live_tag(namespace_id, tag, std::chrono::steady_clock::now());
+  return policy_.announce(state, std::chrono::steady_clock::now());
 }
 
 MemoryStore::Entries::node_type MemoryStore::extract(Entries::iterator entry) {

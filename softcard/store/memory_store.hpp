@@ -26,8 +26,8 @@ class MemoryStore final : public Store {
   [[nodiscard]] nvme::Status remove(const nvme::KvKey& key) override;
   void walk(const nvme::KvKey& start, const std::function<bool(const nvme::KvKey&)>& visit) const override;
   [[nodiscard]] StoreStats stats() const noexcept override;
-  [[nodiscard]] std::vector<NamespaceUsage> usage() const override;
-  void set_live_tag(std::uint32_t namespace_id, std::uint8_t tag) override;
+  [[nodiscard]] std::vector<NamespaceUsage> usage(std::uint32_t first_id, std::size_t limit) const override;
+  [[nodiscard]] bool announce(const nvme::NamespaceState& state) override;
   void flush() override {}
 
  private:

@@ -51,14 +51,14 @@ StoreStats RecordIndex::stats() const noexcept {
           .eviction_age = policy_.eviction_age()};
 }
 
-std::vector<NamespaceUsage> RecordIndex::usage() const {
+std::vector<NamespaceUsage> RecordIndex::usage(std::uint32_t first_id, std::size_t limit) const {
   const std::lock_guard lock(mutex_);
-  return policy_.usage();
+  return policy_.shares().usage(first_id, limit);
 }
 
-void RecordIndex::set_live_tag(std::uint32_t namespace_id, std::uint8_t tag) {
+bool RecordIndex::announce(const nvme::NamespaceState& state) {
   const std::lock_guard lock(mutex_);
-  policy_.set_live_tag(namespace_id, tag, std::chrono::steady_clock::now());
+  return policy_.announce(state, std::chrono::steady_clock::now());
 }
 
 std::optional<Location> RecordIndex::locate(const nvme::KvKey& key) const {

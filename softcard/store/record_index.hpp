@@ -30,8 +30,8 @@ class RecordIndex {
   [[nodiscard]] bool touch(const nvme::KvKey& key, EvictionPolicy::Use use);
   void walk(const nvme::KvKey& start, const std::function<bool(const nvme::KvKey&)>& visit) const;
   [[nodiscard]] StoreStats stats() const noexcept;
-  [[nodiscard]] std::vector<NamespaceUsage> usage() const;
-  void set_live_tag(std::uint32_t namespace_id, std::uint8_t tag);
+  [[nodiscard]] std::vector<NamespaceUsage> usage(std::uint32_t first_id, std::size_t limit) const;
+  [[nodiscard]] bool announce(const nvme::NamespaceState& state);
 
   // Returns the location of the key's record. Unlike find(), this also finds an evicted record that is still
   // in the log.

@@ -67,7 +67,7 @@ struct StoreStats {
 }
 
 // Calls may block on a drive, so a reactor uses AsyncStore. get() is thread-safe, as are the methods that
-// need no I/O: allocate(), lender(), find(), touch(), walk(), stats(), usage(), set_live_tag() and
+// need no I/O: allocate(), lender(), find(), touch(), walk(), stats(), usage(), announce() and
 // max_value_bytes(). An implementation may require that only one thread calls put(), remove() and flush().
 class Store {
  public:
@@ -99,9 +99,10 @@ class Store {
   // Visits keys >= `start` in bytewise order until `visit` returns false. `visit` must not use the store.
   virtual void walk(const nvme::KvKey& start, const std::function<bool(const nvme::KvKey&)>& visit) const = 0;
   [[nodiscard]] virtual StoreStats stats() const noexcept = 0;
-  // These two methods behave like the EvictionPolicy methods of the same names.
-  [[nodiscard]] virtual std::vector<NamespaceUsage> usage() const = 0;
-  virtual void set_live_tag(std::uint32_t namespace_id, std::uint8_t tag) = 0;
+  // See Shares::usage() and EvictionPolicy::announce().
+  [[nodiscard]] virtual std::vector<NamespaceUsage> usage(std::uint32_t first_id,
+                                                          std::size_t limit) const = 0;
+  [[nodiscard]] virtual bool announce(const nvme::NamespaceState& state) = 0;
   // Makes all writes durable. Throws std::system_error on failure.
   virtual void flush() = 0;
 };

@@ -1,15 +1,24 @@
 #include "softcard/target/cache_namespaces.hpp"
 
 #include <algorithm>
+#include <bit>
 #include <span>
 #include <utility>
+
+#include "base/events.hpp"
 
 namespace akv::softcard {
 
 bool CacheNamespaces::apply(const nvme::NamespaceNotice& notice) {
   if (notice.name_offset >= nvme::kMaxCacheNameBytes) return false;
-  store_.set_live_tag(notice.id, notice.live_tag);
-  if (notice.name_part.front() == 0) return true;
+  if (!store_.announce(notice.state()) && std::has_single_bit(++unaccounted_)) {
+    log_event(
+        Level::warning, "too_many_namespaces",
+        {{"limit", nvme::kMaxCacheNamespaces},
+         {"effect", "further namespaces and tenants have one share together and are listed without a size"},
+         {"fix", "reuse the names of namespaces and tenants"}});
+  }
+  if (!notice.has_name()) return true;
   if (names_.size() >= kMaxNames) forget_unused_names();
   const auto rest = std::span(names_[notice.id]).subspan(notice.name_offset);
   std::copy_n(notice.name_part.begin(), std::min(rest.size(), notice.name_part.size()), rest.begin());
@@ -18,8 +27,7 @@ bool CacheNamespaces::apply(const nvme::NamespaceNotice& notice) {
 
 nvme::NamespaceLog CacheNamespaces::list(std::uint32_t first_id) const {
   nvme::NamespaceLog log;
-  for (const NamespaceUsage& usage : store_.usage()) {
-    if (usage.id < first_id) continue;
+  for (const NamespaceUsage& usage : store_.usage(first_id, log.entries.size() + 1)) {
     if (log.count == log.entries.size()) {
       log.next_id = usage.id;
       break;
@@ -33,7 +41,7 @@ nvme::NamespaceLog CacheNamespaces::list(std::uint32_t first_id) const {
 
 void CacheNamespaces::forget_unused_names() {
   Names used;
-  for (const NamespaceUsage& usage : store_.usage())
+  for (const NamespaceUsage& usage : store_.usage(0, kMaxNames))
     used.insert(names_.extract(usage.id));
   names_ = std::move(used);
 }

@@ -14,7 +14,7 @@ namespace akv::softcard {
 class CacheNamespaces {
  public:
   // At this number of names, the card forgets the names of namespaces that have no values.
-  static constexpr std::size_t kMaxNames = 16'384;
+  static constexpr std::size_t kMaxNames = 2 * nvme::kMaxCacheNamespaces;
 
   explicit CacheNamespaces(Store& store) : store_(store) {}
 
@@ -28,7 +28,8 @@ class CacheNamespaces {
   void forget_unused_names();
 
   Store& store_;
-  Names names_;  // by id
+  Names names_;                   // by id
+  std::uint64_t unaccounted_{0};  // notices of ids that the store had no account for
 };
 
 }  // namespace akv::softcard

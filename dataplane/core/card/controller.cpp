@@ -85,7 +85,7 @@ void Controller::connect() {
   connected_mask_ = 0;
   queue_connect_fault_ = CardFault::none;
   csts_pending_ = usage_pending_ = notice_pending_ = false;
-  last_notice_ = 0;  // The card may have restarted.
+  last_notice_ = {};  // The card may have restarted.
   aborts_outstanding_ = 0;
   keep_alives_outstanding_ = 0;
   path_.status.count_attempt();

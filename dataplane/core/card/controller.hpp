@@ -122,7 +122,7 @@ class Controller final : private transport::QueuePairListener {
   bool csts_pending_{false};
   bool usage_pending_{false};
   bool notice_pending_{false};
-  std::uint64_t last_notice_{0};
+  NamespaceNotices::Cursor last_notice_{};
   bool aer_due_{false};
   std::uint32_t keep_alives_outstanding_{0};
   std::uint32_t aborts_outstanding_{0};

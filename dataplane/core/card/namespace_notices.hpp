@@ -1,4 +1,5 @@
-// A gateway's notices of namespaces, from which the software cards learn which values are retired.
+// A gateway's notices of namespaces, from which the software cards learn which values are retired, and
+// which namespace a tenant belongs to.
 //
 // A card keeps notices only in memory, so the gateway sends them whenever it connects and whenever a
 // generation tag changes. Unreachable values keep their fair share until the share timeout if no running
@@ -6,6 +7,8 @@
 // tag by one, but a replaced secret keeps the tag in 1 of 127 cases.
 #pragma once
 
+#include <array>
+#include <cstddef>
 #include <cstdint>
 #include <map>
 #include <mutex>
@@ -17,27 +20,46 @@
 
 namespace akv::card {
 
-struct NamespaceState {
-  std::uint8_t live_tag{0};  // see nvme::NamespaceNotice
-  std::string name;          // empty if the cards need no name
-
-  bool operator==(const NamespaceState&) const = default;
+struct PublishedNamespace {
+  nvme::NamespaceState state;
+  bool sends_name{false};
 };
 
 // The notices that bring a card up to date, numbered in the order in which they arose. A connection remembers
-// the number of the last notice that it sent, so it sends all notices once and then only changes.
-// Thread-safe.
+// the last notices that it sent, so it sends all notices once and then only changes.
+//
+// Eviction needs only one notice for each namespace or tenant, so the names, which take up to ten, go last. A
+// clear does not repeat them.
 class NamespaceNotices {
+  enum Lane : std::uint8_t { kNamespaces, kTenants, kNames, kLanes };
+
  public:
-  // Replaces the namespaces, which are given by id. Returns the ids of those that are new or have changed.
-  std::vector<std::uint32_t> update(const std::map<std::uint32_t, NamespaceState>& namespaces);
-  // Returns the first notice after `number` and advances `number` to it, or returns nullopt if there is none.
-  [[nodiscard]] std::optional<nvme::NamespaceNotice> next(std::uint64_t& number) const;
+  using Cursor = std::array<std::uint64_t, kLanes>;
+
+  // Replaces the namespaces and tenants, which are given by full name. Returns the states that are new or
+  // have changed. Only one thread may call this.
+  std::vector<nvme::NamespaceState> update(const std::map<std::string, PublishedNamespace>& namespaces);
+  // Returns the most urgent notice after `cursor` and advances `cursor`, or returns nullopt if there is none.
+  // Thread-safe.
+  [[nodiscard]] std::optional<nvme::NamespaceNotice> next(Cursor& cursor) const;
 
  private:
+  struct Entry {
+    nvme::NamespaceState state;
+    std::uint64_t state_number{0};
+    // Each part of the name has a number. This is the last one, or 0 if the name is not sent.
+    std::uint64_t name_number{0};
+
+    [[nodiscard]] bool sends_name() const noexcept { return name_number != 0; }
+  };
+  using Entries = std::map<std::string, Entry>;
+
+  void withdraw_state(const Entry& entry);
+
+  // The workers take this lock, so update() holds it for only one entry at a time.
   mutable std::mutex mutex_;
-  std::map<std::uint32_t, NamespaceState> namespaces_;
-  std::map<std::uint64_t, nvme::NamespaceNotice> notices_;  // by number
+  Entries entries_;
+  std::array<std::map<std::uint64_t, const Entries::value_type*>, kLanes> lanes_;  // by number
   std::uint64_t last_number_{0};
 };
 

@@ -96,11 +96,12 @@ std::uint64_t read_smart_written_bytes(akv::card::BlockingQueue& admin) {
 
 // Returns nullopt for a software card of an earlier release, and for a card whose list does not end.
 std::optional<CacheNamespaces> read_cache_namespaces(akv::card::BlockingQueue& admin) {
-  constexpr int max_pages = 16;
   akv::nvme::NamespaceLog log;
+  // Allows for namespaces that come and go meanwhile.
+  const std::size_t max_pages = 2 * akv::nvme::kMaxCacheNamespaces / log.entries.size();
   const iovec vector{&log, sizeof log};
   CacheNamespaces found;
-  for (int page = 0; page < max_pages; ++page) {
+  for (std::size_t page = 0; page < max_pages; ++page) {
     auto sqe = akv::nvme::make_get_log_page(akv::nvme::NamespaceLog::kPage, sizeof log);
     sqe.cdw12 = log.next_id;
     try {

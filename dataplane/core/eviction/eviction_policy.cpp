@@ -2,7 +2,6 @@
 
 #include <algorithm>
 #include <bit>
-#include <limits>
 #include <random>
 #include <utility>
 
@@ -18,9 +17,6 @@ constexpr std::uint64_t kOrphanGraceDivisor = 16;
 // the previous block, which the gateway stores after that block's other fragments. The parent can therefore
 // be late by as many bytes as the gateway keeps in flight.
 constexpr std::uint64_t kFragmentGraceBytes = std::uint64_t{34} << 20U;
-// Requests that were in flight during a clear, and gateways that learn of the clear late, still use the old
-// generation for this long. A later use shows that the generation was retired by mistake.
-constexpr std::chrono::minutes kRetirementGrace{1};
 constexpr int kMaxWalkDepth = 1 << 16;
 // Estimated size of a std::set node, including malloc overhead.
 constexpr std::uint64_t kQueueEntryBytes = 64;
@@ -49,12 +45,11 @@ EvictionPolicy::EvictionPolicy(std::uint64_t expected_keys, std::chrono::seconds
 EvictionPolicy::Handle EvictionPolicy::insert(const nvme::KvKey& key, const Lineage& lineage,
                                               std::uint32_t bytes, Time now) noexcept {
   age_meter_.advance(position(clock_, tie_break_), now);
-  const bool tracked = namespaces_.size() < kMaxNamespaces || namespaces_.contains(lineage.namespace_id);
-  const std::uint32_t namespace_id = tracked ? lineage.namespace_id : 0;
-  Namespace& space = namespaces_[namespace_id];
-  record_use(space, lineage.generation_tag(), now);
-  space.generations[lineage.generation_tag()].bytes += bytes;
-  space.bytes += bytes;
+  const std::uint32_t namespace_id = shares_.has_room_for(lineage.namespace_id) ? lineage.namespace_id : 0;
+  Account& account = shares_.edit(namespace_id);
+  account.record_use(lineage.generation_tag(), now);
+  account.generations[lineage.generation_tag()].bytes += bytes;
+  account.bytes += bytes;
   bytes_ += bytes;
   ++size_;
 
@@ -78,6 +73,7 @@ EvictionPolicy::Handle EvictionPolicy::insert(const nvme::KvKey& key, const Line
   enqueue(handle);
   if (lineage.parent != ShortKey{}) link(handle, lineage);
   if (!node.later_fragment) end_fragment_grace(handle);
+  shares_.settle(namespace_id);
   return handle;
 }
 
@@ -100,7 +96,7 @@ void EvictionPolicy::prefetch(std::span<const nvme::KvKey> keys) {
 
 void EvictionPolicy::touch(Handle handle, Use use, Time now) noexcept {
   Node& node = nodes_[handle];
-  record_use(namespaces_[node.namespace_id], node.generation_tag, now);
+  shares_.edit(node.namespace_id).record_use(node.generation_tag, now);
   // A lookup does not count as a use of a trailing value. An engine looks up all sliding-window blocks and
   // recurrent states of a dialog, but needs only the values that it then reads.
   if (node.trailing && use == Use::lookup) return;
@@ -119,42 +115,18 @@ void EvictionPolicy::touch(Handle handle, Use use, Time now) noexcept {
 }
 
 nvme::KvKey EvictionPolicy::evict(Time now) noexcept {
-  const Handle retired = oldest_retired_leaf();
-  const Handle victim = retired != kNone ? retired : choose_victim(now);
+  shares_.update_ranks();
+  const Account::Use* const retired = shares_.oldest_retired_leaf();
+  const Handle victim = retired != nullptr ? std::get<2>(*retired) : choose_victim(now);
   const Node& node = nodes_[victim];
   const nvme::KvKey key = node.key;
   // The age of a retired value does not show whether the card is too small.
-  if (retired == kNone) age_meter_.record_eviction(position(node.last_use, node.tie_break), node.bytes, now);
+  if (retired == nullptr)
+    age_meter_.record_eviction(position(node.last_use, node.tie_break), node.bytes, now);
   // A victim has children only if its own parent is absent. The children are then useless too, so
   // `missing_since` of 0 lets them be evicted without a grace period.
   remove(victim, /*missing_since=*/0);
   return key;
-}
-
-void EvictionPolicy::set_live_tag(std::uint32_t namespace_id, std::uint8_t tag, Time now) noexcept {
-  const auto space = namespaces_.find(namespace_id);
-  if (space == namespaces_.end()) return;
-  for (auto& [each, generation] : space->second.generations) {
-    if (each == tag) {
-      generation.retired_at.reset();
-    } else {
-      generation.retired_at = now;
-    }
-  }
-}
-
-// Only the largest active namespace loses values, so each of the others keeps up to `bytes` too.
-bool EvictionPolicy::fits_share(std::uint32_t namespace_id, std::uint64_t bytes, std::uint64_t room,
-                                Time now) const noexcept {
-  std::uint64_t needed = bytes;
-  for (const auto& [id, space] : namespaces_) {
-    if (id == namespace_id || now - space.last_use >= share_timeout_) continue;
-    std::uint64_t live_bytes = 0;
-    for (const auto& [tag, generation] : space.generations)
-      live_bytes += generation.retired_at ? 0 : generation.bytes;
-    needed += std::min(live_bytes, bytes);
-  }
-  return needed <= room;
 }
 
 std::uint64_t EvictionPolicy::hash(const nvme::KvKey& key) noexcept {
@@ -162,86 +134,28 @@ std::uint64_t EvictionPolicy::hash(const nvme::KvKey& key) noexcept {
 }
 
 std::uint64_t EvictionPolicy::memory_bytes() const noexcept {
-  std::uint64_t total = nodes_.size() * sizeof(Node) + buckets_.size() * sizeof(Handle);
-  for (const auto& [id, space] : namespaces_) {
-    total += sizeof space + space.placeholders.size() * kQueueEntryBytes;
-    for (const auto& [tag, generation] : space.generations)
-      total += sizeof generation + generation.leaves.size() * kQueueEntryBytes;
-  }
-  return total;
+  return nodes_.size() * sizeof(Node) + buckets_.size() * sizeof(Handle) + queued_ * kQueueEntryBytes +
+         shares_.memory_bytes();
 }
 
-std::vector<NamespaceUsage> EvictionPolicy::usage() const {
-  std::vector<NamespaceUsage> all;
-  for (const auto& [id, space] : namespaces_) {
-    NamespaceUsage& usage = all.emplace_back(NamespaceUsage{.id = id});
-    for (const auto& [tag, generation] : space.generations)
-      (generation.retired_at ? usage.retired_bytes : usage.live_bytes) += generation.bytes;
-  }
-  return all;
-}
-
-EvictionPolicy::Handle EvictionPolicy::oldest_retired_leaf() const noexcept {
-  const Queue::value_type* oldest = nullptr;
-  for (const auto& [id, space] : namespaces_) {
-    for (const auto& [tag, generation] : space.generations) {
-      if (!generation.retired_at || generation.leaves.empty()) continue;
-      if (oldest == nullptr || *generation.leaves.begin() < *oldest) oldest = &*generation.leaves.begin();
-    }
-  }
-  return oldest != nullptr ? std::get<2>(*oldest) : kNone;
-}
-
-const EvictionPolicy::Queue::value_type& EvictionPolicy::oldest_leaf_of(const Namespace& space) noexcept {
-  const auto has_older_leaf = [](const auto& left, const auto& right) {
-    const Queue& leaves = left.second.leaves;
-    const Queue& others = right.second.leaves;
-    return !leaves.empty() && (others.empty() || *leaves.begin() < *others.begin());
-  };
-  return *std::ranges::min_element(space.generations, has_older_leaf)->second.leaves.begin();
-}
-
-// Returns the value to evict. Among the active namespaces, only the largest loses recently used values, so
-// the sizes converge to max-min fair shares. A victim always exists: either some namespace is idle or the
-// largest has at least the mean size, and every tree has a leaf.
+// No share protects a leaf that was not used within the share timeout. If there is no such leaf, every
+// account is active, and the largest one exceeds its share.
 EvictionPolicy::Handle EvictionPolicy::choose_victim(Time now) const noexcept {
-  const auto active = [&](const auto& item) { return now - item.second.last_use < share_timeout_; };
-  std::uint64_t shares = 0;
-  std::uint64_t largest = 0;
-  for (const auto& item : namespaces_) {
-    if (!active(item)) continue;
-    ++shares;
-    largest = std::max(largest, item.second.bytes);
-  }
-  Candidate best;
-  for (const auto& item : namespaces_) {
-    const bool within_share = active(item) && (item.second.bytes < largest || largest * shares < bytes_);
-    const Candidate candidate = within_share ? expired_leaf_of(item.second, now) : candidate_of(item.second);
-    if (best.handle == kNone || candidate.age > best.age) best = candidate;
-  }
-  return best.handle;
+  const Account& largest = shares_.largest();
+  if (const Handle orphan = orphan_of(largest); orphan != kNone) return orphan;
+  const Account& oldest = shares_.oldest();
+  const auto& [last_use, tie_break, leaf] = *oldest.oldest_leaf();
+  if (now - age_meter_.time_of(position(last_use, tie_break)) < share_timeout_)
+    return std::get<2>(*largest.oldest_leaf());
+  const bool is_idle = now - oldest.last_use >= share_timeout_;
+  const Handle orphan = is_idle ? orphan_of(oldest) : kNone;
+  return orphan != kNone ? orphan : leaf;
 }
 
-EvictionPolicy::Candidate EvictionPolicy::candidate_of(const Namespace& space) const noexcept {
-  if (orphans_ == Orphans::evict_first && !space.placeholders.empty()) {
-    const auto& [since, tie_break, handle] = *space.placeholders.begin();
-    if (clock_ > since + bytes_ / kOrphanGraceDivisor)
-      return {nodes_[handle].first_child, std::numeric_limits<std::uint64_t>::max()};
-  }
-  const auto& [last_use, tie_break, handle] = oldest_leaf_of(space);
-  return {handle, clock_ - last_use};
-}
-
-EvictionPolicy::Candidate EvictionPolicy::expired_leaf_of(const Namespace& space, Time now) const noexcept {
-  const auto& [last_use, tie_break, handle] = oldest_leaf_of(space);
-  if (now - age_meter_.time_of(position(last_use, tie_break)) < share_timeout_) return {};
-  return {handle, clock_ - last_use};
-}
-
-void EvictionPolicy::record_use(Namespace& space, std::uint8_t tag, Time now) {
-  space.last_use = now;
-  std::optional<Time>& retired_at = space.generations[tag].retired_at;
-  if (retired_at && now - *retired_at > kRetirementGrace) retired_at.reset();
+EvictionPolicy::Handle EvictionPolicy::orphan_of(const Account& account) const noexcept {
+  if (orphans_ == Orphans::keep || account.placeholders.empty()) return kNone;
+  const auto& [since, tie_break, handle] = *account.placeholders.begin();
+  return clock_ > since + bytes_ / kOrphanGraceDivisor ? nodes_[handle].first_child : kNone;
 }
 
 // Records a use of `node`. Among nodes used at the same clock value, the node used last is evicted first.
@@ -254,10 +168,10 @@ void EvictionPolicy::stamp(Node& node) noexcept {
 
 void EvictionPolicy::remove(Handle handle, std::uint64_t missing_since) {
   Node& node = nodes_[handle];
-  const auto space = namespaces_.find(node.namespace_id);
-  const auto generation = space->second.generations.find(node.generation_tag);
+  Account& account = shares_.edit(node.namespace_id);
+  const auto generation = account.generations.find(node.generation_tag);
   generation->second.bytes -= node.bytes;
-  space->second.bytes -= node.bytes;
+  account.bytes -= node.bytes;
   bytes_ -= node.bytes;
   --size_;
   dequeue(handle);
@@ -269,8 +183,8 @@ void EvictionPolicy::remove(Handle handle, std::uint64_t missing_since) {
     node.last_use = missing_since;
     enqueue(handle);
   }
-  if (generation->second.bytes == 0) space->second.generations.erase(generation);
-  if (space->second.bytes == 0) namespaces_.erase(space);
+  if (generation->second.bytes == 0) account.generations.erase(generation);
+  shares_.settle(node.namespace_id);
 }
 
 void EvictionPolicy::link(Handle child, const Lineage& lineage) {
@@ -334,20 +248,21 @@ bool EvictionPolicy::may_form_cycle(Handle child, Handle parent) const noexcept 
   return ancestor != kNone;
 }
 
-EvictionPolicy::Queue& EvictionPolicy::queue_of(const Node& node) {
-  Namespace& space = namespaces_[node.namespace_id];
-  return node.placeholder ? space.placeholders : space.generations[node.generation_tag].leaves;
+Account::Queue& EvictionPolicy::queue_of(const Node& node) {
+  Account& account = shares_.edit(node.namespace_id);
+  return node.placeholder ? account.placeholders : account.generations[node.generation_tag].leaves;
 }
 
 void EvictionPolicy::dequeue(Handle handle) {
   const Node& node = nodes_[handle];
-  if (node.queued()) queue_of(node).erase({node.last_use, node.tie_break, handle});
+  if (node.queued()) queued_ -= queue_of(node).erase({node.last_use, node.tie_break, handle});
 }
 
 void EvictionPolicy::enqueue(Handle handle) {
   const Node& node = nodes_[handle];
   if (!node.queued()) return;
-  Queue& queue = queue_of(node);
+  Account::Queue& queue = queue_of(node);
+  ++queued_;
   queue.emplace_hint(queue.end(), node.last_use, node.tie_break, handle);
 }
 

@@ -17,6 +17,7 @@
 #include "gateway/card_eraser.hpp"
 #include "gateway/memory_keeper.hpp"
 #include "kv/keys.hpp"
+#include "kv/tenant_names.hpp"
 
 namespace akv::gateway {
 namespace {
@@ -262,20 +263,35 @@ void Dataplane::publish_namespaces(const std::set<std::string>& named, const std
   const auto secrets = shared_.secrets.current();
   const auto live_tag = [&](const std::string& name) {
     if (secrets->empty()) return shared_.namespaces.live_tag(name, {});
-    return secrets->contains(name) ? shared_.namespaces.live_tag(name, secrets->at(name))
-                                   : nvme::NamespaceNotice::kNoTag;
+    const auto secret = secrets->find(std::string(kv::namespace_of(name)));
+    return secret != secrets->end() ? shared_.namespaces.live_tag(name, secret->second)
+                                    : nvme::NamespaceState::kNoTag;
   };
-  std::map<std::uint32_t, card::NamespaceState> states;
-  for (const std::string& name : unnamed)
-    states[kv::namespace_id(name)] = {live_tag(name), ""};
-  for (const std::string& name : named)
-    states[kv::namespace_id(name)] = {live_tag(name), name};
-  const auto changed = notices_->update(states);
+  std::map<std::string, card::PublishedNamespace> published;
+  const auto add = [&](const std::string& name) -> nvme::NamespaceState& {
+    const auto [item, is_new] = published.try_emplace(name);
+    if (is_new) {
+      item->second = {.state = {.id = kv::namespace_id(name),
+                                .live_tag = live_tag(name),
+                                .name_check = kv::namespace_id(name + '\0') | 1U},
+                      .sends_name = named.contains(name)};
+    }
+    return item->second.state;
+  };
+  for (const auto* const names : {&named, &unnamed}) {
+    for (const std::string& name : *names) {
+      const nvme::NamespaceState& parent = add(std::string(kv::namespace_of(name)));
+      nvme::NamespaceState& state = add(name);
+      state.parent_id = parent.id;
+      state.parent_tag = parent.live_tag;
+    }
+  }
+  const auto changed = notices_->update(published);
   if (changed.empty()) return;
   cards_->send_notices();
   if (shared_.memory_tier == nullptr) return;
-  for (const std::uint32_t id : changed)
-    shared_.memory_tier->set_live_tag(id, states.at(id).live_tag);
+  for (const nvme::NamespaceState& state : changed)
+    shared_.memory_tier->announce(state);
 }
 
 std::chrono::nanoseconds Dataplane::heartbeat() {

@@ -154,9 +154,9 @@ void Tier::drop_reclaimed(const kv::CardKey& key, const Value& value) {
     reclaimed_bytes_ += remove(key)->envelope.total_length;
 }
 
-void Tier::set_live_tag(std::uint32_t namespace_id, std::uint8_t tag) {
+void Tier::announce(const nvme::NamespaceState& state) {
   const std::lock_guard lock(mutex_);
-  policy_.set_live_tag(namespace_id, tag, policy_time());
+  policy_.announce(state, policy_time());
 }
 
 std::shared_ptr<const Value> Tier::remove(const kv::CardKey& key) {

@@ -77,8 +77,8 @@ class Tier {
   void invalidate(const kv::CardKey& key, const Claim* spared = nullptr);
   // Removes a value that has lost a page, unless the key has another value by now.
   void drop_reclaimed(const kv::CardKey& key, const Value& value);
-  // See EvictionPolicy::set_live_tag().
-  void set_live_tag(std::uint32_t namespace_id, std::uint8_t tag);
+  // See EvictionPolicy::announce().
+  void announce(const nvme::NamespaceState& state);
 
   [[nodiscard]] std::uint64_t capacity() const noexcept { return capacity_; }
   [[nodiscard]] std::uint64_t used_bytes() const noexcept { return pool_.used_bytes(); }

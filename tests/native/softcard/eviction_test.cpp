@@ -32,6 +32,10 @@ class Policy : public testing::Test {
     handles[block] = policy.insert(block_key(block), lineage, 1000, now);
   }
   void read(std::uint64_t block) { policy.touch(handles.at(block), EvictionPolicy::Use::read, now); }
+  void set_live_tag(std::uint32_t space, std::uint8_t tag) {
+    policy.announce({.id = space, .live_tag = tag}, now);
+  }
+  std::vector<NamespaceUsage> usage() const { return policy.shares().usage(0, 100); }
   Blocks evict(std::size_t count) {
     Blocks victims;
     while (victims.size() < count) {
@@ -192,9 +196,9 @@ TEST_F(Policy, RetiredValuesGoFirstAndHaveNoShare) {
   add(12, 11, 2, 5);
   add(13, 0, 2, 5 | kTrailingFlag);
   add(21, 0, 2, 6);  // The new generation may arrive before its notice.
-  policy.set_live_tag(2, 6, now);
+  set_live_tag(2, 6);
   add(14, 12, 2, 5);  // The old generation may arrive after it.
-  EXPECT_EQ(policy.usage(), (std::vector<NamespaceUsage>{{1, 1000, 0}, {2, 1000, 4000}}));
+  EXPECT_EQ(usage(), (std::vector<NamespaceUsage>{{1, 1000, 0}, {2, 1000, 4000}}));
   EXPECT_EQ(evict(4), (Blocks{13, 14, 12, 11}));
   EXPECT_FALSE(policy.eviction_age().has_value());
   add(2, 0, 1);
@@ -208,7 +212,7 @@ TEST_F(Policy, ValueFitsIfActiveNamespacesCanKeepAsMuch) {
   add(12, 11, 2);
   add(13, 12, 2);
   add(21, 0, 3, 5);
-  policy.set_live_tag(3, 6, now);
+  set_live_tag(3, 6);
   EXPECT_TRUE(policy.fits_share(4, 2000, 5000, now));
   EXPECT_FALSE(policy.fits_share(4, 2001, 5000, now));
   EXPECT_TRUE(policy.fits_share(2, 4000, 5000, now));
@@ -218,27 +222,27 @@ TEST_F(Policy, ValueFitsIfActiveNamespacesCanKeepAsMuch) {
 TEST_F(Policy, GenerationThatStaysInUseOrIsNamedAgainIsLive) {
   add(1, 0, 1, 5);
   add(2, 0, 2, 5);
-  policy.set_live_tag(1, 6, now);
-  policy.set_live_tag(2, 6, now);
+  set_live_tag(1, 6);
+  set_live_tag(2, 6);
   read(1);
-  EXPECT_EQ(policy.usage(), (std::vector<NamespaceUsage>{{1, 0, 1000}, {2, 0, 1000}}));
+  EXPECT_EQ(usage(), (std::vector<NamespaceUsage>{{1, 0, 1000}, {2, 0, 1000}}));
   now += std::chrono::minutes(2);
   read(1);
-  policy.set_live_tag(2, 5, now);
-  EXPECT_EQ(policy.usage(), (std::vector<NamespaceUsage>{{1, 1000, 0}, {2, 1000, 0}}));
+  set_live_tag(2, 5);
+  EXPECT_EQ(usage(), (std::vector<NamespaceUsage>{{1, 1000, 0}, {2, 1000, 0}}));
 }
 
 TEST_F(Policy, UntaggedPrefixStaysWithItsTaggedContinuation) {
   add(1);
   add(11);
   add(2, 1, 1, 5);
-  policy.set_live_tag(1, 5, now);
+  set_live_tag(1, 5);
   EXPECT_EQ(evict(3), (Blocks{11, 2, 1}));
 }
 
 TEST_F(Policy, ArbitraryLineageNeitherPinsValuesNorLeaks) {
   std::mt19937 rng(1);
-  // Few blocks make cycles likely, and many namespaces exceed kMaxNamespaces.
+  // Few blocks make cycles likely.
   for (const auto& [blocks, spaces] : {std::pair{8U, 1U}, {50U, 3U}, {1000U, 100'000U}}) {
     for (int step = 0; step < 8000; ++step) {
       const std::uint64_t block = 1 + rng() % blocks;
@@ -250,15 +254,18 @@ TEST_F(Policy, ArbitraryLineageNeitherPinsValuesNorLeaks) {
       } else if (rng() % 3 == 0) {
         evict(1);
       } else if (rng() % 20 == 0) {
-        policy.set_live_tag(static_cast<std::uint32_t>(rng() % spaces), static_cast<std::uint8_t>(rng()),
-                            now);
+        policy.announce({.id = static_cast<std::uint32_t>(rng() % spaces),
+                         .live_tag = static_cast<std::uint8_t>(rng()),
+                         .parent_id = static_cast<std::uint32_t>(rng() % 3),
+                         .name_check = static_cast<std::uint32_t>(rng() % 100 == 0 ? 2 : 1)},
+                        now);
       } else {
         read(block);
       }
     }
     evict(handles.size());
     EXPECT_EQ(policy.size(), 0U);
-    EXPECT_LT(policy.memory_bytes(), 512 + 150 * blocks);
+    EXPECT_LT(policy.memory_bytes(), 1024 + 150 * blocks);
   }
 }
 
