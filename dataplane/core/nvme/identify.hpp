@@ -11,6 +11,7 @@
 
 #include "nvme/connect.hpp"
 #include "nvme/local_io.hpp"
+#include "nvme/value_age.hpp"
 #include "nvme/wire.hpp"
 
 namespace akv::nvme {
@@ -212,7 +213,8 @@ struct IdentifyKvNamespace {
   EvictionReport eviction{};
   WearReport wear{};
   LocalOffer offer{};
-  std::uint8_t vendor_specific3984[112]{};
+  AgeReport age{};
+  std::uint8_t vendor_specific4024[72]{};
 
   [[nodiscard]] constexpr KvFormat format() const noexcept { return formats[kvfc & 0xFU]; }
 };

@@ -40,6 +40,8 @@ Sqe make_kv(const KvCommand& command, std::uint32_t nsid, const SglDescriptor& s
   sqe.sgl = sgl;
   sqe.cdw10 = command.size;
   sqe.cdw11 = command.key.length;
+  sqe.cdw12 = static_cast<std::uint32_t>(command.age_ms);
+  sqe.cdw13 = static_cast<std::uint32_t>(command.age_ms >> 32U);
   add_kv_options(sqe, command.options);
   store_key(sqe, command.key);
   return sqe;
@@ -51,7 +53,8 @@ std::optional<KvCommand> parse_kv(const Sqe& sqe) {
   return KvCommand{.opcode = static_cast<KvOpcode>(sqe.opcode),
                    .options = static_cast<std::uint8_t>(sqe.cdw11 >> 8U),
                    .size = sqe.cdw10,
-                   .key = load_key(sqe, length)};
+                   .key = load_key(sqe, length),
+                   .age_ms = std::uint64_t{sqe.cdw13} << 32U | sqe.cdw12};
 }
 
 }  // namespace akv::nvme

@@ -34,6 +34,8 @@ struct KvCommand {
   std::uint8_t options{0};
   std::uint32_t size{0};  // bytes of the value (store) or of the host's buffer (retrieve, list); else 0
   KvKey key{};
+  // Store only, vendor-specific in CDW12-13: the age that the value already has. See AgeReport.
+  std::uint64_t age_ms{0};
 };
 
 // Returns nullopt for more than 16 bytes. An empty key is valid only for List.
