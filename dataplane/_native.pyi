@@ -157,8 +157,8 @@ class NamespaceTable:
         """Add pending clears, given as nonces by namespace name. An existing pending clear is kept."""
     def replace_pending_clears(self, expected: dict[str, str], nonces: dict[str, str]) -> None:
         """Add pending clears like `add_pending_clears`, and also replace those that equal `expected`."""
-    def set_adopted_clears(self, count: int) -> None:
-        """Exempt `count` pending clears, which peers have made, from the limit on the clients' clears."""
+    def set_adopted_clears(self, namespaces: int, tenants: int = 0) -> None:
+        """Exempt this many pending clears, which peers have made, from the limits on the clients' clears."""
     def set_saved(self, number: int) -> None:
         """Mark the clears up to sequence number `number` as saved, so that their clients get a reply."""
     def set_shared(

@@ -38,6 +38,7 @@ class Call:
         pin: Callable[[Any, bool], tuple[Any, int, int]],
         timeout: float,
         reply_margin: float,
+        tenant: str,
         /,
     ) -> None:
         """Copy the keys and pin the buffers.
@@ -52,6 +53,7 @@ class Call:
             pin: `pin_buffer`, for objects without the buffer protocol. Its exceptions propagate.
             timeout: Time from now until the call's deadline.
             reply_margin: Time by which the gateway's deadline precedes the call's deadline.
+            tenant: A valid name of the tenant to which the call applies, or empty.
 
         Raises:
             ValueError: `keys` and `values` differ in number, a value is empty, or a buffer is not contiguous
@@ -115,7 +117,7 @@ class Transport:
         """Register a `SharedFile` in this and all later sessions. `fd` must stay open until `shut_down`."""
     def report(self, kind: int, message: bytes, /) -> None:
         """Record an error, whose `kind` is an index into ERROR_TYPES, and close the session, if any."""
-    def count_outcome(self, selector: int, amount: int, /) -> None:
+    def count_outcome(self, selector: int, amount: int, tenant: str, /) -> None:
         """Send a REPORT of missed blocks or restored tokens, if there is a session."""
     def announce(self, text: bytes, /) -> None:
         """Send `text` as an ANNOUNCE in this and all later sessions."""
@@ -129,6 +131,7 @@ class Transport:
         arena: Any,
         requested: int,
         limits: tuple[int, ...],
+        version: int,
         /,
     ) -> None:
         """Start a session. No other session may be open. I/O thread only. Blocks briefly.
@@ -144,6 +147,7 @@ class Transport:
             arena: A view of the arena, which may be empty. It must stay mapped while `has_session`.
             requested: The arena size that the client asked for. A smaller arena is logged.
             limits: The fields max_batch, credits, max_frame, max_value and max_entries of `Limits`.
+            version: The agreed version of the protocol.
         """
     def run(self, timeout: float, fd: int, events: int, /) -> bool:
         """Block and drive the transport. I/O thread only.

@@ -6,6 +6,7 @@ transport, which sends it to the gateway (core/transport.hpp).
 
 from __future__ import annotations
 
+import copy
 import os
 import weakref
 from collections.abc import Callable, Mapping, Sequence
@@ -21,6 +22,7 @@ from akv_client._transport.io_thread import IoThread
 from akv_client.config import ClientConfig, check_timeout
 from akv_client.errors import ClientError, GatewayUnavailableError, ProtocolError
 from akv_client.request import Completion, Request
+from akv_client.tenant_names import check_tenant_name
 from akv_client.values import Buffer, GetResult, Key, LoadMiss, Status, TokenSource, Value
 
 _T = TypeVar("_T")
@@ -56,8 +58,42 @@ class Client:
         self.config = config
         self._thread = IoThread(config)
         self._transport = self._thread.transport
+        self._tenant: str | None = None
+        self._owner: Client | None = None  # A tenant's view keeps the client that owns the connection alive.
         weakref.finalize(self, self._transport.stop).atexit = False
         _clients.add(self)
+
+    def for_tenant(self, name: str) -> Client:
+        """Return a view of this client whose blocks belong to one tenant of the namespace.
+
+        A tenant has its own keys, figures and clears, and an equal share of its namespace's space. It
+        inherits the namespace's secret, encryption and write limit. Every method of the view that takes keys
+        applies to the tenant, and so do `clear_namespace`, `stats` and the `count_*` methods.
+
+        A view is cheap, and shares everything else with this client: the connection, the regions, `counters`,
+        `last_error`, and the completions that `poll` returns. Closing a view does nothing.
+
+        A gateway serves 1,024 tenants per namespace, not counting those that have been idle for 10 minutes.
+        The calls of further tenants fail with `RequestRefusedError`. With a gateway that is too old for
+        tenants, calls fail with `IncompatibleReleaseError`. Unless the client is strict, both are misses.
+
+        Args:
+            name: 1 to 64 ASCII letters, digits or the characters `_.@-`. Tenants do not nest, so on a view
+                this names another tenant of the same namespace.
+
+        Raises:
+            ValueError: `name` is invalid, or has more than 127 bytes together with the namespace.
+        """
+        check_tenant_name(name, self.config.namespace)
+        view = copy.copy(self)
+        view._tenant = name
+        view._owner = self._owner or self
+        return view
+
+    @property
+    def tenant(self) -> str | None:
+        """The tenant's name if `for_tenant` created this client, and otherwise None."""
+        return self._tenant
 
     @property
     def connected(self) -> bool:
@@ -136,14 +172,14 @@ class Client:
 
     def submit_match_prefix(self, keys: Sequence[Key], *, timeout: float | None = None) -> Request[int]:
         """Start `match_prefix` without blocking."""
-        call = calls.make_call(wire.EXISTS, keys, self._timeout(timeout), flags=wire.PREFIX_ONLY)
+        call = self._call(wire.EXISTS, keys, timeout, flags=wire.PREFIX_ONLY)
         return self._submit(call, calls.match_prefix_result)
 
     def submit_exists(
         self, keys: Sequence[Key], *, anchor: Key | None = None, timeout: float | None = None
     ) -> Request[list[bool]]:
         """Start `exists` without blocking."""
-        call = calls.make_call(wire.EXISTS, keys, self._timeout(timeout), anchor=anchor)
+        call = self._call(wire.EXISTS, keys, timeout, anchor=anchor)
         return self._submit(call, calls.exists_result)
 
     def submit_anchor(
@@ -160,7 +196,9 @@ class Client:
         the prompt later, before it writes this client's `memory_only` values with that anchor.
         """
         flags = wire.MEMORY_ONLY if memory_only else 0
-        call = calls.make_anchor_call(hashes, self._timeout(timeout), extend=extend, flags=flags)
+        call = calls.make_anchor_call(
+            hashes, self._timeout(timeout), extend=extend, tenant=self._tenant, flags=flags
+        )
         return self._submit(call, calls.anchor_result)
 
     def submit_get(
@@ -177,7 +215,7 @@ class Client:
         that stores the values itself later thereby saves the copy's CPU time during the read.
         """
         flags = 0 if keep_copy else wire.NO_COPY
-        call = calls.make_call(wire.GET, keys, self._timeout(timeout), buffers, flags=flags)
+        call = self._call(wire.GET, keys, timeout, buffers, flags=flags)
         return self._submit(call, calls.get_result)
 
     def submit_put(
@@ -205,9 +243,7 @@ class Client:
         flags = wire.TRAILING if trailing else 0
         if memory_only:
             flags |= wire.MEMORY_ONLY
-        call = calls.make_call(
-            wire.PUT, keys, self._timeout(timeout), buffers, prefix=prefix, anchor=anchor, flags=flags
-        )
+        call = self._call(wire.PUT, keys, timeout, buffers, prefix=prefix, anchor=anchor, flags=flags)
         return self._submit(call, calls.put_result)
 
     def fileno(self) -> int:
@@ -235,8 +271,10 @@ class Client:
         """Fail the pending requests, wait up to a second for their buffers to be released, and disconnect.
 
         Later calls fail as they do without a gateway. A buffer in a region may still be `is_busy`. Closing
-        again does nothing.
+        again does nothing, and neither does closing a tenant's view.
         """
+        if self._owner is not None:
+            return
         self._transport.stop()
         self._thread.join()
 
@@ -250,7 +288,7 @@ class Client:
         Returns:
             A number of keys. A block can still be evicted before `get` reads it.
         """
-        call = calls.make_call(wire.EXISTS, keys, self._timeout(timeout), flags=wire.PREFIX_ONLY)
+        call = self._call(wire.EXISTS, keys, timeout, flags=wire.PREFIX_ONLY)
         return self._execute(call, calls.match_prefix_result)
 
     def exists(
@@ -267,7 +305,7 @@ class Client:
         Returns:
             Per key, True if it is stored.
         """
-        call = calls.make_call(wire.EXISTS, keys, self._timeout(timeout), anchor=anchor)
+        call = self._call(wire.EXISTS, keys, timeout, anchor=anchor)
         return self._execute(call, calls.exists_result)
 
     def anchor(self, hashes: Sequence[Key], *, extend: bool = False, timeout: float | None = None) -> bool:
@@ -285,7 +323,7 @@ class Client:
         Returns:
             True if the gateway confirmed the anchor in time, or if there was no new hash.
         """
-        call = calls.make_anchor_call(hashes, self._timeout(timeout), extend=extend)
+        call = calls.make_anchor_call(hashes, self._timeout(timeout), extend=extend, tenant=self._tenant)
         return self._execute(call, calls.anchor_result)
 
     def get(
@@ -308,7 +346,7 @@ class Client:
                 contiguous or not on the CPU.
             TypeError: A buffer has an unsupported type.
         """
-        call = calls.make_call(wire.GET, keys, self._timeout(timeout), buffers)
+        call = self._call(wire.GET, keys, timeout, buffers)
         return self._execute(call, calls.get_result)
 
     def put(
@@ -345,9 +383,7 @@ class Client:
             TypeError: A buffer has an unsupported type.
         """
         flags = wire.TRAILING if trailing else 0
-        call = calls.make_call(
-            wire.PUT, keys, self._timeout(timeout), buffers, prefix=prefix, anchor=anchor, flags=flags
-        )
+        call = self._call(wire.PUT, keys, timeout, buffers, prefix=prefix, anchor=anchor, flags=flags)
         return self._execute(call, calls.put_result)
 
     def delete(self, keys: Sequence[Key], *, timeout: float | None = None) -> list[bool]:
@@ -357,29 +393,31 @@ class Client:
             Per key, True if the block is now on no card, even if it was never stored. False if a card may
             still have the block, because that card failed or did not respond in time.
         """
-        call = calls.make_call(wire.DELETE, keys, self._timeout(timeout))
+        call = self._call(wire.DELETE, keys, timeout)
         return self._execute(call, calls.delete_result)
 
     def clear_namespace(self, *, timeout: float | None = None) -> bool:
         """Make every block of the namespace unreachable, for example if the weights change but keys do not.
 
         The clear applies at once to all clients of this gateway, which passes it on to its cluster.
-        Transfers that this client has not yet sent are cancelled.
+        Transfers that this client has not yet sent are cancelled. A namespace's clear includes its
+        tenants. On a tenant's view, the clear and the cancellation apply only to that tenant.
 
         Returns:
             True if the gateway confirmed the clear. An unconfirmed clear takes effect before this client's
             next request.
         """
-        call = calls.make_call(wire.CLEAR, (), self._timeout(timeout))
+        call = self._call(wire.CLEAR, (), timeout)
         return self._execute(call, calls.clear_result)
 
     def stats(self, *, timeout: float | None = None) -> dict[str, int]:
         """Return the gateway's counters over all clients, or an empty dict if it is unavailable.
 
-        A gateway with secrets for several namespaces returns only the counters of this client's namespace.
-        Both replies also have `smallest_card_bytes`, the capacity of the smallest card for new dialogs.
+        A gateway with secrets for several namespaces returns only the counters of this client's namespace,
+        including its tenants. A tenant's view returns only the tenant's counters. Every reply also has
+        `smallest_card_bytes`, the capacity of the smallest card for new dialogs.
         """
-        call = calls.make_call(wire.STATS, (), self._timeout(timeout))
+        call = self._call(wire.STATS, (), timeout)
         counters = self._execute(call, calls.stats_result)
         if counters is None:
             error = ProtocolError("STATS reply is not a JSON object of integers")
@@ -395,18 +433,15 @@ class Client:
             reason: The reason why the engine recomputes the blocks.
             keys: The number of unused hits. They are not counted while there is no session.
         """
-        if keys > 0:
-            self._transport.count_outcome(reason, keys)
+        self._count(reason, keys)
 
     def count_skipped_lookup(self, keys: int) -> None:
         """Report keys that the engine was too busy to look up. They count as `lookup_declined` misses."""
-        if keys > 0:
-            self._transport.count_outcome(wire.LOOKUP_DECLINED, keys)
+        self._count(wire.LOOKUP_DECLINED, keys)
 
     def count_restored_tokens(self, tokens: int) -> None:
         """Report tokens that a request loaded instead of computing them. Call this on only one rank."""
-        if tokens > 0:
-            self._transport.count_outcome(wire.RESTORED_TOKENS, tokens)
+        self._count(wire.RESTORED_TOKENS, tokens)
 
     def count_prompt_tokens(self, tokens: Mapping[TokenSource, int]) -> None:
         """Report all tokens of a prompt by their source. Call this on only one rank.
@@ -414,13 +449,11 @@ class Client:
         The namespace's hit ratio is then computed from these tokens instead of the blocks of the lookups.
         """
         for source, count in tokens.items():
-            if count > 0:
-                self._transport.count_outcome(source, count)
+            self._count(source, count)
 
     def count_saved_prefill(self, seconds: float) -> None:
         """Report the estimated time that the engine would have needed to compute its restored tokens."""
-        if (milliseconds := round(seconds * 1000)) > 0:
-            self._transport.count_outcome(wire.PREFILL_SAVED_MS, milliseconds)
+        self._count(wire.PREFILL_SAVED_MS, round(seconds * 1000))
 
     def engine_history(self, *, timeout: float | None = None) -> list[dict[str, Any]]:
         """Return the engines that have used the namespace through this gateway, or an empty list on failure.
@@ -448,6 +481,20 @@ class Client:
 
     def _timeout(self, timeout: float | None) -> float:
         return self.config.timeout if timeout is None else check_timeout(timeout)
+
+    def _call(
+        self,
+        opcode: int,
+        keys: Sequence[Key],
+        timeout: float | None,
+        values: Sequence[Value] = (),
+        **options: Any,
+    ) -> Call:
+        return calls.make_call(opcode, keys, self._timeout(timeout), values, tenant=self._tenant, **options)
+
+    def _count(self, selector: int, amount: int) -> None:
+        if amount > 0:
+            self._transport.count_outcome(selector, amount, self._tenant or "")
 
     def _submit(self, call: Call, decode: Callable[[Call], _T]) -> Request[_T]:
         request = Request(call, decode, self.config.strict)

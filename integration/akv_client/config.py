@@ -50,8 +50,10 @@ class ClientConfig:
     def __post_init__(self) -> None:
         if not isinstance(self.namespace, str):
             raise TypeError(f"namespace must be a str, not {type(self.namespace).__name__}")
-        if not 1 <= len(self.namespace.encode()) <= 128 or "\0" in self.namespace:
-            raise ValueError(f"namespace must be 1 to 128 bytes without NUL, not {self.namespace!r}")
+        if not 1 <= len(self.namespace.encode()) <= 128 or {"\0", "\x1f"} & set(self.namespace):
+            raise ValueError(
+                f"namespace must be 1 to 128 bytes without NUL or U+001F, not {self.namespace!r}"
+            )
         if self.secret is not None and (not isinstance(self.secret, bytes) or len(self.secret) != 32):
             raise ValueError("secret must be a bytes object of length 32")
         if self.socket is not None and self.host is not None:

@@ -71,6 +71,7 @@ struct Call {
   uint16_t flags = 0;  // Request flags from wire_format.hpp, sent in the status field of each frame.
   std::string chain;   // `prefix_count` keys of the prefix, then the call's own keys.
   std::string anchor;  // The key whose card the call must use, or empty.
+  std::string tenant;  // The tenant to which the call applies, or empty.
   size_t prefix_count = 0;
   // Number of keys without the prefix. STATS has no keys, but uses 1 so that one frame is sent.
   size_t count = 0;

@@ -3,6 +3,7 @@
 
 #include <sys/socket.h>
 
+#include <algorithm>
 #include <cerrno>
 #include <cstring>
 #include <deque>
@@ -87,6 +88,8 @@ struct Reply : wire::Header {
         return "NO_MEMORY";
       case wire::FrameStatus::shutting_down:
         return "SHUTTING_DOWN";
+      case wire::FrameStatus::tenant_refused:
+        return "TENANT_REFUSED";
       default:
         return nullptr;
     }
@@ -106,6 +109,19 @@ class Connection {
   char* queue(const wire::Header& header, int fd = -1) {
     outbox_.push_back({Bytes(sizeof header + header.body_len), 0, fd});
     return wire::store(outbox_.back().bytes.data.get(), header);
+  }
+
+  // Like `queue`, for a request that applies to `tenant` unless that is empty.
+  char* queue_for(std::string_view tenant, wire::Header header) {
+    if (tenant.empty()) {
+      return queue(header);
+    }
+    const size_t name_offset = header.body_len;
+    header.status |= wire::kTenant;
+    header.body_len += static_cast<uint32_t>(tenant.size() + 1);
+    char* body = queue(header);
+    wire::store(std::ranges::copy(tenant, body + name_offset).out, static_cast<uint8_t>(tenant.size()));
+    return body;
   }
 
   // Sends as much as the socket accepts.

@@ -77,13 +77,14 @@ class FrameCodec {
     }
     const double timeout_ms =
         std::clamp(std::ceil((call.gateway_deadline - now()) * 1000), 1.0, 1.0 * UINT32_MAX);
-    char* out = connection.queue({.body_len = static_cast<uint32_t>(length),
-                                  .opcode = code(call.opcode),
-                                  .status = call.flags,
-                                  .count = static_cast<uint32_t>(frame.count),
-                                  .request_id = request_id,
-                                  .timeout_ms = frame.count > 0 ? static_cast<uint32_t>(timeout_ms) : 0,
-                                  .prefix_count = static_cast<uint32_t>(prefix_count + anchors)});
+    char* out = connection.queue_for(call.tenant,
+                                     {.body_len = static_cast<uint32_t>(length),
+                                      .opcode = code(call.opcode),
+                                      .status = call.flags,
+                                      .count = static_cast<uint32_t>(frame.count),
+                                      .request_id = request_id,
+                                      .timeout_ms = frame.count > 0 ? static_cast<uint32_t>(timeout_ms) : 0,
+                                      .prefix_count = static_cast<uint32_t>(prefix_count + anchors)});
     for (size_t i = 0; i < frame.count; ++i) {
       out = std::ranges::copy(call.chain_range(first + i, first + i + 1), out).out;
       out = call.moves_values() ? wire::store(out, frame.buffers[i]) : out;
@@ -124,7 +125,7 @@ class FrameCodec {
   // gateway's metrics cover the whole prompt.
   void count_unsent(Call& call, uint16_t reason) {
     if (call.keys_counted < call.count) {
-      outcomes[reason] += call.count - std::exchange(call.keys_counted, call.count);
+      outcomes[{call.tenant, reason}] += call.count - std::exchange(call.keys_counted, call.count);
     }
   }
 
@@ -138,7 +139,7 @@ class FrameCodec {
   // Increments for the next REPORT.
   uint64_t hits_discarded = 0;
   uint64_t puts_too_large = 0;
-  std::map<uint16_t, uint64_t> outcomes;  // Amounts by ReportBody::selector.
+  std::map<std::pair<std::string, uint16_t>, uint64_t> outcomes;  // By tenant and ReportBody::selector.
 
  private:
   static constexpr size_t min_frame_bytes = 1 << 20;

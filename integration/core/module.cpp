@@ -76,8 +76,10 @@ struct CallBinding {
     PyObject* pin = nullptr;
     Seconds timeout = 0;
     Seconds reply_margin = 0;
-    check(PyArg_ParseTuple(args, "HHSSSO!Odd", &opcode, &call->flags, &keys, &prefix, &anchor, &PyTuple_Type,
-                           &values, &pin, &timeout, &reply_margin));
+    const char* tenant = nullptr;
+    check(PyArg_ParseTuple(args, "HHSSSO!Odds", &opcode, &call->flags, &keys, &prefix, &anchor, &PyTuple_Type,
+                           &values, &pin, &timeout, &reply_margin, &tenant));
+    call->tenant = tenant;
     call->opcode = static_cast<Opcode>(opcode);
     call->chain.append(to_view(prefix)).append(to_view(keys));
     call->anchor = to_view(anchor);
@@ -381,8 +383,9 @@ PyObject* transport_report(TransportBinding& self, PyObject* args) {
 PyObject* transport_count_outcome(TransportBinding& self, PyObject* args) {
   uint16_t selector = 0;
   uint64_t amount = 0;
-  check(PyArg_ParseTuple(args, "HK", &selector, &amount));
-  self.transport->count_outcome(selector, amount);
+  const char* tenant = nullptr;
+  check(PyArg_ParseTuple(args, "HKs", &selector, &amount, &tenant));
+  self.transport->count_outcome(selector, amount, tenant);
   return none();
 }
 
@@ -399,9 +402,10 @@ PyObject* transport_attach(TransportBinding& self, PyObject* args) {
   int allows_regions = 0;
   PyObject* arena = nullptr;
   uint64_t requested = 0;
-  check(PyArg_ParseTuple(args, "iiiipOK(IIIII)", &grant.socket, &grant.pidfd, &grant.release_socket,
+  check(PyArg_ParseTuple(args, "iiiipOK(IIIII)H", &grant.socket, &grant.pidfd, &grant.release_socket,
                          &grant.fence, &allows_regions, &arena, &requested, &limits.max_batch,
-                         &limits.credits, &limits.max_frame, &limits.max_value, &limits.max_entries));
+                         &limits.credits, &limits.max_frame, &limits.max_value, &limits.max_entries,
+                         &grant.version));
   grant.allows_regions = allows_regions != 0;
   grant.arena = memory_of(arena, false);
   without_gil([&] { self.transport->attach(grant, requested); });

@@ -2,6 +2,7 @@
 #pragma once
 
 #include <numeric>
+#include <tuple>
 
 #include "frames.hpp"
 #include "release_watch.hpp"
@@ -18,6 +19,7 @@ struct Grant {
   bool allows_regions;
   Span arena;  // Empty if none was granted.
   Limits limits;
+  uint16_t version = wire::kVersion;
 };
 
 // Only the driver thread uses a session. `receive` throws Error for a malformed reply, and every method that
@@ -37,6 +39,7 @@ class Session {
 
   int socket() const { return grant_.socket; }
   const ReleaseWatch& release_watch() const { return release_watch_; }
+  bool knows_tenants() const { return grant_.version >= wire::kTenantVersion; }
   bool has_unsent() const { return connection_->has_unsent(); }
   size_t pending() const { return calls_.size(); }          // Calls that are not done.
   Seconds next_deadline() const { return next_deadline_; }  // No call expires earlier.
@@ -63,7 +66,9 @@ class Session {
     // Abort the transfers that have unsent keys, because blocks computed before the clear must not be stored
     // after it.
     for (const auto& [sequence, transfer] : Calls(unsent_transfers_)) {
-      finish(transfer);
+      if (call->tenant.empty() || transfer->tenant == call->tenant) {
+        finish(transfer);
+      }
     }
     send_frame({call});  // A CLEAR bypasses flow control, so that it precedes every later request.
   }
@@ -99,7 +104,10 @@ class Session {
   }
 
   void discard_hits(uint64_t hits) { codec_.hits_discarded += hits; }
-  void count_outcome(uint16_t selector, uint64_t amount) { codec_.outcomes[selector] += amount; }
+  // A gateway without tenants counts their figures for the namespace.
+  void count_outcome(const std::string& tenant, uint16_t selector, uint64_t amount) {
+    codec_.outcomes[{knows_tenants() ? tenant : "", selector}] += amount;
+  }
 
   void announce(const std::string& text) {
     const wire::Header header{.body_len = static_cast<uint32_t>(text.size()),
@@ -194,12 +202,14 @@ class Session {
     while (codec_.has_report()) {
       wire::ReportBody body{.hits_discarded = std::exchange(codec_.hits_discarded, 0),
                             .puts_too_large = std::exchange(codec_.puts_too_large, 0)};
+      std::string tenant;
       if (const auto first = codec_.outcomes.begin(); first != codec_.outcomes.end()) {
-        body.selector = first->first;
+        std::tie(tenant, body.selector) = first->first;
         body.amount = static_cast<uint32_t>(std::min<uint64_t>(first->second, UINT32_MAX));
         codec_.outcomes.erase(first);
       }
-      wire::store(connection_->queue({.body_len = sizeof body, .opcode = code(Opcode::report)}), body);
+      const wire::Header header{.body_len = sizeof body, .opcode = code(Opcode::report)};
+      wire::store(connection_->queue_for(tenant, header), body);
       shared_.diagnostics.count(Counter::hits_discarded, body.hits_discarded);
     }
   }

@@ -74,10 +74,10 @@ class Transport : public Shared {
 
   // Adds `amount` to the gateway's counter for `selector` (see wire::ReportBody). Without a session, the
   // report is dropped.
-  void count_outcome(uint16_t selector, uint64_t amount) {
-    post([this, selector, amount] {
+  void count_outcome(uint16_t selector, uint64_t amount, const std::string& tenant) {
+    post([this, selector, amount, tenant] {
       if (session_) {
-        session_->count_outcome(selector, amount);
+        session_->count_outcome(tenant, selector, amount);
       }
     });
   }
@@ -180,9 +180,13 @@ class Transport : public Shared {
     if (!announcement_.empty()) {
       guard([&] { session_->announce(announcement_); });
     }
-    if (last_clear_ && !last_clear_->confirmed) {
+    for (const auto& [tenant, last] : std::exchange(last_clears_, {})) {
+      if (last->confirmed) {
+        continue;
+      }
       const auto clear = std::make_shared<Call>();
       clear->opcode = Opcode::clear;
+      clear->tenant = tenant;
       clear->deadline = now() + timeout_;
       clear->gateway_deadline = clear->deadline;
       clear->fail_all_results();
@@ -340,7 +344,20 @@ class Transport : public Shared {
   // Starts the call in the session, or completes the call immediately if it is empty or cannot be sent.
   void start(const CallPtr& call) {
     if (call->opcode == Opcode::clear) {
-      last_clear_ = call;
+      // A namespace's clear includes its tenants.
+      std::erase_if(last_clears_,
+                    [&](const auto& item) { return item.second->confirmed || call->tenant.empty(); });
+      last_clears_[call->tenant] = call;
+    }
+    if (!call->tenant.empty() && session_ && !session_->knows_tenants()) {
+      // The namespace must not stand in for the tenant, because the tenant's clear would miss its blocks.
+      const Error error{ErrorKind::incompatible,
+                        "the gateway at " + address_ + " does not support tenants; upgrade it"};
+      diagnostics.record_error(error);
+      diagnostics.count_and_log_once(Counter::refused, 1,
+                                     "Not caching the blocks of tenants: ", error.message);
+      finish(call, error);
+    } else if (call->opcode == Opcode::clear) {
       if (session_) {
         session_->start(call);
       } else {
@@ -396,7 +413,7 @@ class Transport : public Shared {
   std::unique_ptr<Session> session_;
   // Closed sessions whose region memory may still be in use by a card.
   std::list<std::unique_ptr<Session>> lost_sessions_;
-  CallPtr last_clear_;
+  std::map<std::string, CallPtr> last_clears_;  // By tenant. A new session repeats the unconfirmed ones.
   std::string announcement_;
   Seconds drain_deadline_ = never;
   bool session_ended_ = false;  // True if a session has closed since `run` last returned.

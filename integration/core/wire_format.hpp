@@ -17,11 +17,12 @@ namespace akv::wire {
 inline constexpr std::uint32_t kMagic = 0x31564B41;  // "AKV1"
 // Increment the version with any change, even a new opcode or flag. tests/formats has a recording of each
 // version.
-inline constexpr std::uint16_t kVersion = 4;
+inline constexpr std::uint16_t kVersion = 5;
 // The wire version of the first release. A gateway supports every version from kOldestVersion to kVersion.
 inline constexpr std::uint16_t kOldestVersion = 2;
 inline constexpr std::uint16_t kMemoryTierVersion = 3;  // the first version whose frames mention the tier
 inline constexpr std::uint16_t kBacklogVersion = 4;     // the first version whose replies mention the backlog
+inline constexpr std::uint16_t kTenantVersion = 5;      // the first version whose frames can name a tenant
 inline constexpr std::uint16_t kReply = 0x8000;  // set in the opcode of every frame that the gateway sends
 inline constexpr std::uint16_t kErrorOpcode = 0xFFFF;
 
@@ -42,6 +43,8 @@ inline constexpr std::uint16_t kTrailing = 4;     // PUT: later blocks do not de
 inline constexpr std::uint16_t kNoCopy = 8;       // GET: keep no copy of values from other servers
 inline constexpr std::uint16_t kMemoryOnly = 16;  // PUT and ANCHOR: wait for no card
 inline constexpr std::uint16_t kHistory = 32;     // STATS: list the engines that have used the namespace
+// The body ends with a tenant's name and its u8 length, and the request applies to that tenant.
+inline constexpr std::uint16_t kTenant = 64;
 
 // No card has this id, so that a client can use it for the memory tier.
 inline constexpr std::uint32_t kMemoryCard = 0xFFFFFFFF;
@@ -57,7 +60,8 @@ inline constexpr std::uint32_t kHeadroomBytes = 64;
 inline constexpr std::uint32_t kMaxBatch = 4096;            // entries per frame
 inline constexpr std::uint32_t kMaxPrefix = 65'536;         // prefix keys per frame
 inline constexpr std::uint32_t kMaxBodyBeforeHello = 4096;  // bytes
-inline constexpr std::size_t kMaxNamespaceBytes = 128;
+inline constexpr std::size_t kMaxNamespaceBytes = 128;      // also of a tenant's full name
+inline constexpr std::size_t kMaxTenantBytes = 64;
 inline constexpr std::size_t kMaxAnnouncementBytes = 4096;
 inline constexpr std::size_t kKeyBytes = 32;
 inline constexpr std::size_t kNonceBytes = 32;
@@ -89,6 +93,7 @@ enum class FrameStatus : std::uint16_t {
   unsupported = 5,
   no_memory = 6,
   shutting_down = 8,
+  tenant_refused = 9,
 };
 
 enum class EntryStatus : std::uint32_t {

@@ -11,7 +11,7 @@ add_library(akv_gateway STATIC
             placement/request.cpp placement/router.cpp placement/serve_delete.cpp placement/serve_exists.cpp
             placement/read_copier.cpp placement/serve_get.cpp placement/serve_put.cpp
             session/client_socket.cpp session/listener.cpp session/region_table.cpp session/replies.cpp
-            session/session.cpp
+            session/keyspaces.cpp session/session.cpp session/tenants.cpp
             session/handlers.cpp session/namespaces.cpp session/request_metrics.cpp session/shared_state.cpp
             card_eraser.cpp dataplane.cpp memory_keeper.cpp plan.cpp worker.cpp)
 target_link_libraries(akv_gateway PUBLIC akv_options akv_base akv_card akv_kv akv_arena akv_memory

@@ -89,7 +89,7 @@ class Dataplane {
   [[nodiscard]] std::vector<std::pair<std::string, std::uint64_t>> counters() const;
   [[nodiscard]] std::vector<LatencySnapshot> latency() const { return shared_.latency.snapshot(); }
   [[nodiscard]] std::map<std::string, NamespaceSnapshot> namespace_metrics() const {
-    return shared_.namespace_metrics.snapshot();
+    return shared_.tenants.snapshot(shared_.namespace_metrics);
   }
   [[nodiscard]] CounterValues delivered_bytes() const { return shared_.delivered_bytes.snapshot(); }
   [[nodiscard]] std::vector<IncompatibleClient> incompatible_clients() const {

@@ -8,6 +8,7 @@
 #include <stdexcept>
 
 #include "base/bytes.hpp"
+#include "kv/tenant_names.hpp"
 
 namespace akv::kv {
 namespace {
@@ -128,6 +129,9 @@ std::uint8_t generation_tag(std::string_view generation, const Secret& secret, b
     const unsigned hash = load_le<std::uint16_t>(derive_secret(secret, "akv-tag-1", {}).data());
     offset = 1 + (hash + (encrypt ? 1 : 0)) % (kTags - 1);
   }
+  // A tenant's tag must change with either of its two generations.
+  if (const std::size_t separator = generation.find(kTenantSeparator); separator != std::string_view::npos)
+    offset += first_byte(generation.substr(separator + 1));
   return static_cast<std::uint8_t>((first_byte(generation) + offset) % kTags);
 }
 

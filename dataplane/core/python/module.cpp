@@ -259,7 +259,7 @@ void bind_namespaces(nb::module_& module) {
       .def("pending_clears", &NamespaceTable::pending_clears)
       .def("add_pending_clears", &NamespaceTable::add_pending_clears, "nonces"_a)
       .def("replace_pending_clears", &NamespaceTable::replace_pending_clears, "expected"_a, "nonces"_a)
-      .def("set_adopted_clears", &NamespaceTable::set_adopted_clears, "count"_a)
+      .def("set_adopted_clears", &NamespaceTable::set_adopted_clears, "namespaces"_a, "tenants"_a = 0)
       .def("set_saved", &NamespaceTable::set_saved, "number"_a)
       .def("set_shared", &NamespaceTable::set_shared, "default_generation"_a, "generations"_a, "included"_a)
       .def("set_histories", &NamespaceTable::set_histories, "histories"_a)

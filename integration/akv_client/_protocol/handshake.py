@@ -20,7 +20,7 @@ FEATURE_IMMUTABLE_VALUES = 32
 NONCE_BYTES = 32
 
 _OLDEST_VERSION = 2  # It lacks only the memory tier, which a gateway must grant before it is used.
-_VERSION = 4
+_VERSION = 5
 BACKLOG_VERSION = 4
 _MAX_FRAME = 2 << 30  # Keeps the length of any request, with its prefix, within 32 bits.
 _REQUEST = struct.Struct("<HHHBBQ32s32sH")

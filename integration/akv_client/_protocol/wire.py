@@ -39,6 +39,7 @@ TRAILING = 4
 NO_COPY = 8
 MEMORY_ONLY = 16
 HISTORY = 32
+TENANT = 64
 
 # Frame statuses.
 AUTH_REQUIRED = 2
@@ -49,6 +50,7 @@ _REFUSALS = {
     4: "BAD_REQUEST",
     6: "NO_MEMORY",
     8: "SHUTTING_DOWN",
+    9: "TENANT_REFUSED",
 }
 
 # The miss reason of a lookup that the engine skipped. `LoadMiss` has the reasons that apply after a lookup.

@@ -51,6 +51,7 @@ def make_call(
     prefix: Iterable[Key] | None = None,
     anchor: Key | None = None,
     flags: int = 0,
+    tenant: str | None = None,
 ) -> Call:
     """Create a call without sending it: encode the keys, pin the buffers and start the timeout.
 
@@ -62,6 +63,7 @@ def make_call(
         prefix: The prompt's keys before `keys`.
         anchor: The key whose card the call uses. It adds the flag ANCHORED.
         flags: PREFIX_ONLY, TRAILING, NO_COPY or MEMORY_ONLY.
+        tenant: The tenant to which the call applies.
 
     Raises:
         TypeError: A key or buffer has an unsupported type.
@@ -77,15 +79,20 @@ def make_call(
         pin_buffer,
         timeout,
         min(timeout * _REPLY_MARGIN_FRACTION, _MAX_REPLY_MARGIN),
+        tenant or "",
     )
 
 
-def make_anchor_call(hashes: Sequence[Key], timeout: float, *, extend: bool, flags: int = 0) -> Call:
+def make_anchor_call(
+    hashes: Sequence[Key], timeout: float, *, extend: bool, tenant: str | None, flags: int = 0
+) -> Call:
     """Make the call of `Client.anchor`: its key is the last hash, and the earlier hashes are its prefix."""
     anchor = hashes[0] if extend and hashes else None
     new_hashes = hashes[1:] if extend else hashes
     prefix = hashes[-wire.MAX_PREFIX_KEYS - 1 : -1]
-    return make_call(wire.ANCHOR, new_hashes[-1:], timeout, prefix=prefix, anchor=anchor, flags=flags)
+    return make_call(
+        wire.ANCHOR, new_hashes[-1:], timeout, prefix=prefix, anchor=anchor, flags=flags, tenant=tenant
+    )
 
 
 def to_exception(error: tuple[int, str]) -> ClientError:

@@ -254,4 +254,5 @@ class IoThread:
                 arena,
                 self._config.arena_bytes if self._config.host is None else 0,
                 (limits.max_batch, limits.credits, limits.max_frame, limits.max_value, limits.max_entries),
+                self.version,
             )

@@ -10,7 +10,7 @@ namespace {
 std::shared_ptr<Batch> batch_of(std::uint64_t session, unsigned namespace_number = 0) {
   auto keyspace =
       std::make_shared<Keyspace>(Keyspace{.keys = kv::KeyDeriver("n", {}, 1), .id = {}, .namespace_id = 0});
-  keyspace->id[0] = static_cast<std::byte>(namespace_number);
+  keyspace->group[0] = static_cast<std::byte>(namespace_number);
   auto batch = std::make_shared<Batch>();
   batch->session_id = session;
   batch->keyspace = keyspace;

@@ -30,6 +30,7 @@ COUNTERPARTS = {
     "RESTORED_TOKENS": "EngineCounter::restored_tokens",
     "PREFILL_SAVED_MS": "EngineCounter::prefill_saved_ms",
     "HISTORY": "kHistory",
+    "TENANT": "kTenant",
     "KEY_BYTES": "kKeyBytes",
     "ENTRY_BYTES": "kTransferEntryBytes",
     "MAX_PREFIX_KEYS": "kMaxPrefix",

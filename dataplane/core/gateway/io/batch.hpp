@@ -56,17 +56,23 @@ enum class Outcome : std::uint8_t {
   behind_gap,     // the value, or one before it, left the memory tier before it was written
 };
 
-// Identifies a namespace together with its secret and the number of key-space partitions (num_dbs).
+class NamespaceCounters;
+
+// Identifies a namespace or a tenant together with its secret and the number of key-space partitions
+// (num_dbs).
 using KeyspaceId = kv::CardKey;
 
-// Maps the keys of one namespace to card keys.
+// Maps the keys of one namespace, or of one tenant, to card keys.
 struct Keyspace {
   kv::KeyDeriver keys;
   KeyspaceId id;
   std::uint32_t namespace_id;
+  KeyspaceId group{};  // identifies the namespace, whose share of the gateway its tenants divide
+  bool is_tenant{false};
   std::uint8_t generation_tag{0};
   std::optional<kv::ValueCipher> cipher{};  // set if the namespace has a secret
   std::shared_ptr<arena::Budget> heap{};    // the budget for ciphertext buffers and copies
+  std::shared_ptr<NamespaceCounters> counters{};
   // Charges a copy from another server to the namespace's write rate limit; see Namespace::admit_copy().
   std::function<bool(std::uint32_t bytes)> admit_copy{};
   // Adds a value that the gateway has copied to another card to the namespace's counters.

@@ -45,7 +45,7 @@ void charge_front(std::deque<Item>& ring, std::int64_t cost) {
 
 void DrrScheduler::add(std::shared_ptr<Batch> batch) {
   if (std::exchange(batch->scheduled, true)) return;
-  Flow& flow = find_or_append(find_or_append(groups_, batch->keyspace->id).flows, flow_id(*batch));
+  Flow& flow = find_or_append(find_or_append(groups_, batch->keyspace->group).flows, flow_id(*batch));
   if (batch->arrival == 0) batch->arrival = ++arrivals_;
   // Sub-batches are sorted by first arrival. A sub-batch that is scheduled again, such as for a value's
   // remaining fragments, thus keeps its original position.
@@ -57,7 +57,7 @@ void DrrScheduler::add(std::shared_ptr<Batch> batch) {
 
 void DrrScheduler::remove(Batch& batch) {
   if (!std::exchange(batch.scheduled, false)) return;
-  const auto group = std::ranges::find(groups_, batch.keyspace->id, &Group::id);
+  const auto group = std::ranges::find(groups_, batch.keyspace->group, &Group::id);
   const auto flow = std::ranges::find(group->flows, flow_id(batch), &Flow::id);
   flow->batches.erase(std::ranges::find(flow->batches, batch.shared_from_this()));
   if (flow->batches.empty()) group->flows.erase(flow);

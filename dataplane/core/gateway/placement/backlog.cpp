@@ -134,7 +134,7 @@ Task<std::size_t> Backlog::queue_values(Fanout& fanout, Request& request, Dialog
   const Keyspace& keyspace = *request.keyspace;
   const BacklogSpace::Usage usage = usage_of(request);
   const TimePoint now = context_.reactor.now();
-  const auto room = space_.room_for(keyspace.namespace_id, usage.bytes, *context_.memory, now);
+  const auto room = space_.room_for(keyspace, usage.bytes, *context_.memory, now);
   job.key_budget =
       space_.keys->reserve(request.chain_length() + usage.blocks * kKeysPerClaim + kKeysPerRequest);
   if (room != BacklogSpace::Room::free || !job.key_budget) {
@@ -144,7 +144,7 @@ Task<std::size_t> Backlog::queue_values(Fanout& fanout, Request& request, Dialog
     co_return in_memory;
   }
 
-  job.charge.emplace(space_, keyspace.namespace_id, usage, now);
+  job.charge.emplace(space_, keyspace, usage, now);
   for (std::size_t i = 0; i < usage.blocks; ++i)
     job.claims.emplace_back(*context_.memory, keyspace.keys.value_key(request.entries[i].key),
                             now + kEvictionDelay);

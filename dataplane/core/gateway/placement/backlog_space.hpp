@@ -9,6 +9,7 @@
 
 #include "arena/budget.hpp"
 #include "base/clock.hpp"
+#include "gateway/io/batch.hpp"
 #include "memory/tier.hpp"
 
 namespace akv::gateway {
@@ -29,7 +30,7 @@ class BacklogSpace {
   // The space of consecutive values, which is released from their start.
   class Charge {
    public:
-    Charge(BacklogSpace& space, std::uint32_t namespace_id, Usage usage, TimePoint now);
+    Charge(BacklogSpace& space, const Keyspace& keyspace, Usage usage, TimePoint now);
     ~Charge();
     Charge(const Charge&) = delete;
     Charge& operator=(const Charge&) = delete;
@@ -39,14 +40,15 @@ class BacklogSpace {
 
    private:
     BacklogSpace& space_;
+    KeyspaceId group_;
     std::uint32_t namespace_id_;
     Usage usage_;
     std::list<TimePoint>::iterator queued_at_;
   };
 
   // Workers that ask at the same time may each exceed the limit by one request.
-  [[nodiscard]] Room room_for(std::uint32_t namespace_id, std::uint64_t bytes, const memory::Tier& tier,
-                              TimePoint now) const;
+  [[nodiscard]] Room room_for(const Keyspace& keyspace, std::uint64_t bytes, const memory::Tier& tier,
+                              TimePoint now);
   [[nodiscard]] Usage usage() const;
   // Returns the limit of a lone namespace. All namespaces together may have a third more.
   [[nodiscard]] static std::uint64_t limit_bytes(const memory::Tier& tier) noexcept;
@@ -55,10 +57,17 @@ class BacklogSpace {
   const std::shared_ptr<arena::Budget> keys{arena::Budget::make(std::uint64_t{1} << 22U)};
 
  private:
+  // The space of a namespace, including its tenants.
+  struct Group {
+    std::uint64_t bytes{0};
+    std::map<std::uint32_t, std::uint64_t> bytes_by_member;  // by Keyspace::namespace_id, without zeros
+    bool has_tenants{false};                                 // a tenant has had space, or has asked for it
+  };
+
   mutable std::mutex mutex_;
   Usage usage_;
-  std::map<std::uint32_t, std::uint64_t> bytes_by_namespace_;  // without zeros
-  std::list<TimePoint> queued_at_;                             // of each Charge, oldest first
+  std::map<KeyspaceId, Group> groups_;  // those that have space
+  std::list<TimePoint> queued_at_;      // of each Charge, oldest first
 };
 
 }  // namespace akv::gateway

@@ -28,7 +28,7 @@ namespace akv::gateway {
   X(inline_entries) X(bad_buffers) X(late_releases)                                                         \
   X(regions_registered) X(regions_refused) X(regions_broken)                                                \
   X(sessions_opened) X(sessions_closed) X(sessions_refused) X(sessions_stalled) X(auth_failures)            \
-  X(busy) X(no_memory) X(bad_requests) X(protocol_errors) X(busy_ns)
+  X(busy) X(no_memory) X(bad_requests) X(protocol_errors) X(busy_ns) X(tenant_requests_refused)
 // clang-format on
 
 #define AKV_COUNTER_ENUMERATOR(name) name,

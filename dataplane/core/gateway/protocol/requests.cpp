@@ -3,6 +3,8 @@
 #include <algorithm>
 #include <string>
 
+#include "kv/tenant_names.hpp"
+
 namespace akv::gateway {
 namespace {
 
@@ -61,7 +63,36 @@ std::vector<kv::EngineKey> read_keys(std::span<const std::byte> bytes) {
   return keys;
 }
 
+// integration/akv_client/tenant_names.py has the same rule.
+bool is_tenant_name(std::string_view name) noexcept {
+  constexpr std::string_view kAllowed = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789_.@-";
+  return !name.empty() && name.size() <= wire::kMaxTenantBytes &&
+         name.find_first_not_of(kAllowed) == std::string_view::npos;
+}
+
 }  // namespace
+
+std::string take_tenant(Frame& frame, std::string_view namespace_name, std::uint16_t version) {
+  wire::Header& header = frame.header;
+  if ((header.status & wire::kTenant) == 0 || header.is(wire::Opcode::register_region) ||
+      header.is(wire::Opcode::cancel) || header.is(wire::Opcode::announce))
+    return {};
+  if (version < wire::kTenantVersion)
+    throw wire::BadBody{"tenants need wire version " + std::to_string(wire::kTenantVersion)};
+  const std::size_t length = frame.body.empty() ? 0 : std::to_integer<std::size_t>(frame.body.back());
+  if (length >= frame.body.size()) throw wire::BadBody{"the body is too short for the tenant's name"};
+  const std::size_t start = frame.body.size() - 1 - length;
+  const std::string_view tenant(reinterpret_cast<const char*>(&frame.body[start]), length);
+  // The message omits the name, which may be a secret salt that was passed by mistake.
+  if (!is_tenant_name(tenant))
+    throw wire::BadBody{"a tenant's name must have 1 to 64 ASCII letters, digits or the characters _ . @ -"};
+  std::string name = kv::full_name(namespace_name, tenant);
+  if (name.size() > wire::kMaxNamespaceBytes)
+    throw wire::BadBody{"the names of a tenant and of its namespace must have at most 127 bytes together"};
+  frame.body = frame.body.first(start);
+  header.status = static_cast<std::uint16_t>(header.status & ~wire::kTenant);
+  return name;
+}
 
 TransferBody decode_transfers(const Frame& frame, const Limits& limits, bool regions_granted) {
   check_count(frame);

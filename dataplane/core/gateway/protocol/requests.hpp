@@ -3,6 +3,8 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <string>
+#include <string_view>
 #include <vector>
 
 #include "gateway/protocol/frame_reader.hpp"
@@ -21,6 +23,9 @@ struct TransferBody {
   std::size_t values_offset{0};  // start of an inline PUT's values in the body
 };
 
+// Removes the flag wire::kTenant and the tenant's name from a frame, and returns the tenant's full name.
+// Returns an empty string if the frame has no such flag, or an opcode to which the flag does not apply.
+[[nodiscard]] std::string take_tenant(Frame& frame, std::string_view namespace_name, std::uint16_t version);
 // Decodes a PUT or GET. Unless `regions_granted` is true, each buffer must be inline or in the arena.
 [[nodiscard]] TransferBody decode_transfers(const Frame& frame, const Limits& limits, bool regions_granted);
 // Decodes an EXISTS, DELETE or ANCHOR. Returns the entries' keys, followed by the keys of the prefix.

@@ -3,6 +3,7 @@
 #include <algorithm>
 
 #include "base/bytes.hpp"
+#include "kv/tenant_names.hpp"
 
 namespace akv::wire {
 namespace {
@@ -68,6 +69,8 @@ Hello decode_hello(std::span<const std::byte> body) {
   if (length == 0 || length > kMaxNamespaceBytes || !valid_text(hello.namespace_name)) {
     throw BadBody{"the namespace must be 1 to 128 bytes of UTF-8 without NUL"};
   }
+  if (kv::is_tenant(hello.namespace_name))
+    throw BadBody{"the namespace must not contain the character U+001F, which separates a tenant's name"};
   return hello;
 }
 

@@ -13,6 +13,12 @@ namespace {
 
 using wire::FrameStatus;
 
+constexpr std::string_view kTooManyTenants =
+    "too many tenants are in use: a gateway serves 1024 per namespace, and 16384 in all without secrets; "
+    "move some to another namespace or gateway, or wait until one has been idle for 10 minutes";
+constexpr std::string_view kTooManyTenantClears =
+    "the tenant was not cleared, because too many tenants have a pending clear; clear its namespace instead";
+
 // Descriptors that must stay open until the reply to HELLO is sent.
 struct WelcomeFiles {
   UniqueFd arena;
@@ -36,33 +42,6 @@ std::pair<UniqueFd, arena::Reservation> make_arena_file(std::uint64_t bytes, are
   return {arena::make_sealed_memfd(bytes), arena::Reservation()};
 }
 
-std::shared_ptr<const Keyspace> make_keyspace(std::string_view name, kv::Secret secret,
-                                              std::string_view generation, std::uint32_t num_dbs,
-                                              bool authenticate, const std::shared_ptr<Namespace>& space,
-                                              std::shared_ptr<arena::Budget> heap,
-                                              NamespaceCounters& counters, std::function<bool()> is_current) {
-  const bool encrypt = space->policy().encrypt;
-  const std::uint8_t tag = kv::generation_tag(generation, secret, encrypt);
-  secret = kv::generation_secret(secret, generation);
-  // Encrypted values get different card keys, so that a gateway without encryption never reads them as
-  // plaintext.
-  if (encrypt) secret = kv::derive_secret(secret, "akv-encrypted-1", as_byte_span(name));
-  kv::KeyDeriver keys(name, secret, num_dbs);
-  const KeyspaceId id = keys.value_key({});
-  std::optional<kv::ValueCipher> cipher;
-  if (authenticate) cipher.emplace(kv::derive_secret(secret, "akv-seal-1", as_byte_span(name)), encrypt);
-  // A strong reference would count as a session. Only a namespace without a rate limit can expire.
-  const auto admit_copy = [weak = std::weak_ptr(space)](std::uint32_t bytes) {
-    const auto alive = weak.lock();
-    return alive == nullptr || alive->admit_copy(bytes, monotonic_now());
-  };
-  const auto count_copy = [&counters](std::uint64_t bytes) { counters.count_copy(bytes); };
-  const auto count_puts = [&counters](std::span<const Entry> entries) { counters.count_puts(entries); };
-  return std::make_shared<const Keyspace>(Keyspace{std::move(keys), id, kv::namespace_id(name), tag, cipher,
-                                                   std::move(heap), admit_copy, count_copy, count_puts,
-                                                   std::move(is_current)});
-}
-
 }  // namespace
 
 void Session::abandon_requests() noexcept {
@@ -83,7 +62,7 @@ void Session::cancel_requests() {
     request->fanout->abort(Outcome::cancelled);
 }
 
-void Session::handle(const Frame& frame) {
+void Session::handle(Frame frame) {
   if (state_ == State::hello) return handle_hello(frame);
   const bool has_reply = !frame.header.is(wire::Opcode::cancel) && !frame.header.is(wire::Opcode::report) &&
                          !frame.header.is(wire::Opcode::announce);
@@ -91,37 +70,38 @@ void Session::handle(const Frame& frame) {
     return refuse(frame.header, FrameStatus::shutting_down, "the gateway is shutting down");
   if (frame.dropped) return refuse(frame.header, FrameStatus::busy, "no memory for a frame of this size");
   try {
-    dispatch(frame);
+    const std::string tenant = take_tenant(frame, namespace_name_, version_);
+    dispatch(frame, tenant);
   } catch (const wire::BadBody& error) {
     context_.counters.add(Counter::bad_requests);
     send_error(frame.header.request_id, FrameStatus::bad_request, error.text);
   }
 }
 
-void Session::dispatch(const Frame& frame) {
+void Session::dispatch(const Frame& frame, const std::string& tenant) {
   switch (static_cast<wire::Opcode>(frame.header.opcode)) {
     case wire::Opcode::hello:
       throw wire::BadBody{"duplicate HELLO"};
     case wire::Opcode::cancel:
       return handle_cancel(frame);
     case wire::Opcode::report:
-      return handle_report(frame);
+      return handle_report(frame, tenant);
     case wire::Opcode::announce:
       return handle_announce(frame);
     case wire::Opcode::put:
-      return handle_transfer(frame, Op::put);
+      return handle_transfer(frame, Op::put, tenant);
     case wire::Opcode::get:
-      return handle_transfer(frame, Op::get);
+      return handle_transfer(frame, Op::get, tenant);
     case wire::Opcode::exists:
-      return handle_keys(frame, Op::exists);
+      return handle_keys(frame, Op::exists, tenant);
     case wire::Opcode::remove:
-      return handle_keys(frame, Op::remove);
+      return handle_keys(frame, Op::remove, tenant);
     case wire::Opcode::anchor:
-      return handle_keys(frame, Op::put);
+      return handle_keys(frame, Op::put, tenant);
     case wire::Opcode::clear:
-      return handle_clear(frame);
+      return handle_clear(frame, tenant);
     case wire::Opcode::stats:
-      return handle_stats(frame);
+      return handle_stats(frame, tenant);
     case wire::Opcode::register_region:
       if (regions_granted_) return handle_register(frame);
       break;
@@ -171,10 +151,11 @@ void Session::open(const Frame& frame, const wire::Hello& hello, const HelloOutc
     return begin_closing();
   }
   socket_.admit(std::move(slot));
-  namespace_counters_ = &context_.shared.namespace_metrics.counters(namespace_name_, has_secret());
+  namespace_counters_ = context_.shared.namespace_metrics.counters(namespace_name_, has_secret());
   secret_ = outcome.secret;
   namespace_ = context_.shared.namespaces.open(namespace_name_);
-  wire::Welcome welcome{.version = hello.common_version(),
+  version_ = hello.common_version();
+  wire::Welcome welcome{.version = version_,
                         .max_regions = limits().max_regions,
                         .credits = limits().credits,
                         .max_frame = limits().max_frame(),
@@ -266,9 +247,9 @@ UniqueFd Session::grant_arena(std::uint64_t requested, wire::Welcome& welcome) {
   }
 }
 
-void Session::handle_transfer(const Frame& frame, Op op) {
+void Session::handle_transfer(const Frame& frame, Op op, const std::string& tenant) {
   TransferBody body = decode_transfers(frame, limits(), regions_granted_);
-  auto request = admit(frame, op);
+  auto request = admit(frame, op, tenant);
   if (request == nullptr) return;
   request->prefix = std::move(body.prefix);
   std::span<std::byte> values;
@@ -331,9 +312,9 @@ std::span<std::byte> Session::inline_values(Request& request, const TransferBody
   return request.inline_values->bytes();
 }
 
-void Session::handle_keys(const Frame& frame, Op op) {
+void Session::handle_keys(const Frame& frame, Op op, const std::string& tenant) {
   const auto keys = decode_keys(frame);
-  auto request = admit(frame, op);
+  auto request = admit(frame, op, tenant);
   if (request == nullptr) return;
   for (std::size_t i = 0; i < frame.header.count; ++i)
     request->entries[i].key = keys[i];
@@ -350,7 +331,8 @@ void Session::handle_keys(const Frame& frame, Op op) {
 // lookups do not count. An anchored lookup only prepares a store, and does not count either.
 bool Session::is_prompt_lookup(const wire::Header& header) const noexcept {
   if (!header.is(wire::Opcode::exists)) return false;
-  return header.status == wire::kPrefixOnly || (header.status == 0 && !matches_prefixes_);
+  const int kind = header.status & ~wire::kTenant;
+  return kind == wire::kPrefixOnly || (kind == 0 && !matches_prefixes_);
 }
 
 void Session::handle_cancel(const Frame& frame) {
@@ -359,7 +341,7 @@ void Session::handle_cancel(const Frame& frame) {
     request->fanout->abort(Outcome::cancelled);
 }
 
-void Session::handle_report(const Frame& frame) {
+void Session::handle_report(const Frame& frame, const std::string& tenant) {
   const wire::ReportBody report = decode_report(frame);
   // Cap the reported amounts at the limits for requests, so that a client cannot overflow a counter.
   const std::uint64_t most = limits().max_session_entries;
@@ -367,14 +349,17 @@ void Session::handle_report(const Frame& frame) {
   context_.counters.add(Counter::puts, std::min(report.puts_too_large, most));
   context_.counters.add(Counter::puts_too_large, std::min(report.puts_too_large, most));
   const std::uint32_t amount = std::min(report.amount, limits().max_keys);
+  // The figures of a tenant for which there is no room still count for its namespace.
+  const auto found = tenant.empty() ? nullptr : use_tenant(tenant);
+  NamespaceCounters& counters = found != nullptr ? *found->counters : *namespace_counters_;
   if (report.selector < wire::kMissReasonNames.size())
-    return namespace_counters_->count_misses(static_cast<wire::MissReason>(report.selector), amount);
+    return counters.count_misses(static_cast<wire::MissReason>(report.selector), amount);
   if (!NamespaceCounters::is_engine_counter(report.selector)) return;
   auto counter = static_cast<wire::EngineCounter>(report.selector);
   // A client can tell only whether a card is one of the gateway's own, and not whose the other cards are.
   if (counter == wire::EngineCounter::tokens_peers && !limits().has_peers)
     counter = wire::EngineCounter::tokens_drives;
-  namespace_counters_->count_for_engine(counter, amount);
+  counters.count_for_engine(counter, amount);
 }
 
 void Session::handle_announce(const Frame& frame) {
@@ -383,17 +368,25 @@ void Session::handle_announce(const Frame& frame) {
   namespace_->announce(id_, std::string(reinterpret_cast<const char*>(frame.body.data()), frame.body.size()));
 }
 
-void Session::handle_clear(const Frame& frame) {
+void Session::handle_clear(const Frame& frame, const std::string& tenant) {
   if (!frame.body.empty()) throw wire::BadBody{"CLEAR takes no body"};
-  // If the clear fails, close the session, so that requests queued after the CLEAR cannot read the old
-  // blocks.
-  const auto number = context_.shared.namespaces.clear(namespace_name_);
-  if (!number) return fail_stream("too many namespaces have a pending clear; use a new namespace instead");
+  const auto number = context_.shared.namespaces.clear(tenant.empty() ? namespace_name_ : tenant);
+  if (!number) return refuse_clear(frame, tenant);
   context_.counters.add(Counter::namespace_clears);
   if (unsaved_clears_.size() >= limits().credits)
     return refuse(frame.header, FrameStatus::busy, "too many clears are waiting to be saved");
   unsaved_clears_.emplace_back(*number, frame.header);
   confirm_saved_clears();
+}
+
+// Requests that are queued after a failed CLEAR must not read the old blocks. For a tenant, only its own
+// requests are refused, until another clear reaches it, because the session also serves other tenants.
+void Session::refuse_clear(const Frame& frame, const std::string& tenant) {
+  if (tenant.empty())
+    return fail_stream("too many namespaces have a pending clear; use a new namespace instead");
+  uncleared_tenants_[tenant] = context_.shared.namespaces.key_generation(tenant);
+  if (uncleared_tenants_.size() > TenantTable::kMaxPerNamespace) return fail_stream(kTooManyTenantClears);
+  refuse(frame.header, FrameStatus::tenant_refused, kTooManyTenantClears);
 }
 
 // Replies to the CLEAR requests that have been saved, and polls until all are. A confirmed clear must survive
@@ -410,12 +403,12 @@ void Session::confirm_saved_clears() {
       context_.reactor.call_after(std::chrono::milliseconds(2), [this] { confirm_saved_clears(); });
 }
 
-void Session::handle_stats(const Frame& frame) {
+void Session::handle_stats(const Frame& frame, const std::string& tenant) {
   if (!frame.body.empty()) throw wire::BadBody{"STATS takes no body"};
-  const std::string text =
-      frame.header.status == wire::kHistory
-          ? context_.shared.namespaces.history(namespace_name_)
-          : stats_json(context_.shared, *namespace_counters_, context_.router.smallest_card_bytes());
+  const std::string text = frame.header.status == wire::kHistory
+                               ? context_.shared.namespaces.history(namespace_name_)
+                               : stats_json(context_.shared, tenant.empty() ? namespace_name_ : tenant,
+                                            *namespace_counters_, context_.router.smallest_card_bytes());
   std::ranges::copy(as_byte_span(text), reply(frame.header, text.size()).begin());
 }
 
@@ -479,15 +472,18 @@ Request* Session::find_outstanding(std::uint64_t request_id) const noexcept {
   return nullptr;
 }
 
-// Creates the request. Replies BUSY and returns null if too many requests or keys are outstanding.
-std::unique_ptr<Request> Session::admit(const Frame& frame, Op op) {
+// Creates the request. Refuses it and returns null if too many requests or keys are outstanding, or if its
+// tenant cannot be served.
+std::unique_ptr<Request> Session::admit(const Frame& frame, Op op, const std::string& tenant) {
   if (find_outstanding(frame.header.request_id) != nullptr) {
     throw wire::BadBody{"request id " + std::to_string(frame.header.request_id) + " is already in use"};
   }
+  auto space = tenant.empty() ? keyspace() : admit_tenant(frame, tenant);
+  if (space == nullptr) return nullptr;
   auto keys = budgets_.request_keys->reserve(std::uint64_t{frame.header.count} + frame.header.prefix_count);
   if (!keys || outstanding_.size() >= limits().credits ||
       outstanding_entries_ + frame.header.count > limits().max_session_entries) {
-    refuse(frame.header, FrameStatus::busy, "too many outstanding requests");
+    refuse(frame.header, FrameStatus::busy, "too many outstanding requests", space->counters.get());
     return nullptr;
   }
   auto request = std::make_unique<Request>();
@@ -497,7 +493,7 @@ std::unique_ptr<Request> Session::admit(const Frame& frame, Op op) {
   request->has_immutable_values = has_immutable_values_;
   request->received = context_.reactor.now();
   request->session_id = id_;
-  request->keyspace = keyspace();
+  request->keyspace = std::move(space);
   request->entries.resize(frame.header.count);
   request->key_budget = std::move(keys);
   request->sink = this;
@@ -505,26 +501,42 @@ std::unique_ptr<Request> Session::admit(const Frame& frame, Op op) {
 }
 
 const std::shared_ptr<const Keyspace>& Session::keyspace() {
-  const std::uint32_t num_dbs = context_.host.num_dbs();
   const std::uint64_t changes = namespace_->generation_changes();
-  const bool reusable = keyspace_ != nullptr && keyspace_dbs_ == num_dbs;
+  const bool reusable = keyspace_ != nullptr && keyspace_spec_.num_dbs == context_.host.num_dbs();
   if (reusable && generation_changes_ == changes) return keyspace_;
   generation_changes_ = changes;
-  std::string generation = context_.shared.namespaces.generation(namespace_name_);
-  if (!reusable || keyspace_generation_ != generation) {
-    auto is_current = [&shared = context_.shared, name = namespace_name_, generation, secret = secret_,
-                       is_authenticated = has_secret()] {
-      const auto secrets = shared.secrets.current();
-      const bool has_same_secret =
-          is_authenticated ? secrets->contains(name) && secrets->at(name) == secret : secrets->empty();
-      return has_same_secret && shared.namespaces.generation(name) == generation;
-    };
-    keyspace_ = make_keyspace(namespace_name_, secret_, generation, num_dbs, has_secret(), namespace_,
-                              budgets_.inline_memory, *namespace_counters_, std::move(is_current));
-    keyspace_dbs_ = num_dbs;
-    keyspace_generation_ = std::move(generation);
+  if (KeyspaceSpec spec = keyspace_spec(namespace_name_); !reusable || spec != keyspace_spec_) {
+    keyspace_ = make_keyspace(spec, context_.shared, namespace_, namespace_counters_);
+    keyspace_spec_ = std::move(spec);
   }
   return keyspace_;
+}
+
+// Returns the tenant's Keyspace, or refuses the request and returns null.
+std::shared_ptr<const Keyspace> Session::admit_tenant(const Frame& frame, const std::string& tenant) {
+  const KeyspaceSpec spec = keyspace_spec(tenant);
+  const auto uncleared = uncleared_tenants_.find(tenant);
+  if (uncleared != uncleared_tenants_.end() && uncleared->second == spec.generation) {
+    refuse(frame.header, FrameStatus::tenant_refused, kTooManyTenantClears);
+    return nullptr;
+  }
+  if (const auto found = use_tenant(tenant)) return found->keyspace(spec, context_.shared, namespace_);
+  refuse(frame.header, FrameStatus::tenant_refused, kTooManyTenants);
+  return nullptr;
+}
+
+std::shared_ptr<Tenant> Session::use_tenant(const std::string& tenant) {
+  return context_.shared.tenants.use(tenant, {.counters = namespace_counters_, .has_secret = has_secret()},
+                                     context_.reactor.now());
+}
+
+KeyspaceSpec Session::keyspace_spec(const std::string& name) const {
+  return {.name = name,
+          .generation = context_.shared.namespaces.key_generation(name),
+          .secret = secret_,
+          .has_secret = has_secret(),
+          .num_dbs = context_.host.num_dbs(),
+          .heap = budgets_.inline_memory};
 }
 
 void Session::start(std::unique_ptr<Request> request, std::uint64_t bytes) {
@@ -552,7 +564,7 @@ void Session::request_finished(Request& request) {
   if (request.counted() || (request.is_memory_only() && !request.stores_markers()))
     context_.shared.latency.observe(request.op, duration);
   if (request.counted()) {
-    namespace_counters_->count(request, duration);
+    request.keyspace->counters->count(request, duration);
     if (request.op == Op::get) context_.shared.delivered_bytes.count(request, request.fanout->cards());
   }
   regions_.quarantine(request);
@@ -574,12 +586,16 @@ std::span<std::byte> Session::reply(const wire::Header& request, std::size_t bod
   return append_reply(request, body_bytes, output_);
 }
 
-void Session::refuse(const wire::Header& request, FrameStatus status, std::string_view message) {
+// The keys of a refused lookup count as misses in `counters`, which defaults to those of the namespace.
+void Session::refuse(const wire::Header& request, FrameStatus status, std::string_view message,
+                     NamespaceCounters* counters) {
   if (status == FrameStatus::busy) context_.counters.add(Counter::busy);
+  if (status == FrameStatus::tenant_refused) context_.counters.add(Counter::tenant_requests_refused);
+  if (counters == nullptr) counters = namespace_counters_.get();
   if (established() && is_prompt_lookup(request)) {
     const auto reason = status == FrameStatus::busy ? wire::MissReason::lookup_declined
                                                     : wire::MissReason::lookup_unavailable;
-    namespace_counters_->count_misses(reason, std::min(request.count, wire::kMaxBatch));
+    counters->count_misses(reason, std::min(request.count, wire::kMaxBatch));
   }
   append_refusal(request.request_id, request.opcode, status, as_byte_span(message), output_);
   flush_.request();

@@ -8,6 +8,8 @@
 #include <system_error>
 #include <utility>
 
+#include "kv/tenant_names.hpp"
+
 namespace akv::gateway {
 namespace {
 
@@ -99,6 +101,11 @@ std::string NamespaceTable::generation(const std::string& name) const {
   return current_generation(name);
 }
 
+std::string NamespaceTable::key_generation(const std::string& name) const {
+  const std::lock_guard lock(mutex_);
+  return joined_generation(name);
+}
+
 std::vector<NamespaceStatus> NamespaceTable::status() const {
   const std::lock_guard lock(mutex_);
   std::vector<NamespaceStatus> listed;
@@ -111,14 +118,20 @@ std::vector<NamespaceStatus> NamespaceTable::status() const {
 
 std::uint8_t NamespaceTable::live_tag(const std::string& name, const kv::Secret& secret) const {
   const std::lock_guard lock(mutex_);
-  const auto policy = policies_.find(name);
-  return kv::generation_tag(current_generation(name), secret,
+  const auto policy = policies_.find(std::string(kv::namespace_of(name)));
+  return kv::generation_tag(joined_generation(name), secret,
                             policy != policies_.end() && policy->second.encrypt);
 }
 
 std::set<std::string> NamespaceTable::take_opened() {
   const std::lock_guard lock(mutex_);
+  opened_.merge(std::exchange(opened_tenants_, {}));
   return std::exchange(opened_, {});
+}
+
+void NamespaceTable::add_opened_tenant(const std::string& name) {
+  const std::lock_guard lock(mutex_);
+  if (opened_tenants_.size() < kMaxOpenedTenants && opened_tenants_.insert(name).second) signal_change();
 }
 
 void NamespaceTable::signal_change() const noexcept {
@@ -127,7 +140,7 @@ void NamespaceTable::signal_change() const noexcept {
 
 std::optional<std::uint64_t> NamespaceTable::clear(const std::string& name) {
   const std::lock_guard lock(mutex_);
-  if (nonces_.size() >= kMaxPendingClears + adopted_clears_ && !nonces_.contains(name)) return std::nullopt;
+  if (!has_room_for_clear(name)) return std::nullopt;
   nonces_.insert_or_assign(name, kv::random_nonce(shared_generation(name), current_generation(name)));
   if (const auto entry = namespaces_.find(name); entry != namespaces_.end())
     ++entry->second->generation_changes_;
@@ -203,6 +216,25 @@ std::string NamespaceTable::current_generation(const std::string& name) const {
   const auto nonce = nonces_.find(name);
   if (nonce == nonces_.end()) return shared_generation(name);
   return kv::next_generation(shared_generation(name), nonce->second);
+}
+
+std::string NamespaceTable::joined_generation(const std::string& name) const {
+  if (!kv::is_tenant(name)) return current_generation(name);
+  return kv::full_name(current_generation(std::string(kv::namespace_of(name))), current_generation(name));
+}
+
+bool NamespaceTable::has_room_for_clear(const std::string& name) const {
+  if (nonces_.contains(name)) return true;
+  std::size_t tenants = 0;
+  std::size_t siblings = 0;
+  for (const auto& [other, nonce] : nonces_) {
+    if (!kv::is_tenant(other)) continue;
+    ++tenants;
+    if (kv::namespace_of(other) == kv::namespace_of(name)) ++siblings;
+  }
+  if (!kv::is_tenant(name)) return nonces_.size() - tenants < kMaxPendingClears + adopted_clears_;
+  return siblings < kMaxPendingTenantClearsPerNamespace &&
+         tenants < kMaxPendingTenantClears + adopted_tenant_clears_;
 }
 
 void NamespaceTable::notify_sessions() {

@@ -75,13 +75,18 @@ struct NamespaceStatus {
 // stored blocks unreachable. A namespace normally uses the cluster's shared generation. A clear on this
 // gateway is pending until the shared generation includes it. Meanwhile the namespace uses a private
 // generation: the shared generation hashed with a nonce (docs/internals/architecture.md#clears).
-// dataplane/generations.py saves this state. Thread-safe.
+// dataplane/generations.py saves this state. A tenant has a generation and clears of its own, under its full
+// name. Thread-safe.
 class NamespaceTable {
  public:
   // Limits the pending clears that were made on this gateway.
   static constexpr std::size_t kMaxPendingClears = 4096;
+  // Tenants' clears have separate limits. The one per namespace includes the clears adopted from peers.
+  static constexpr std::size_t kMaxPendingTenantClears = 16'384;
+  static constexpr std::size_t kMaxPendingTenantClearsPerNamespace = 4096;
   static constexpr std::size_t kMaxDeparted = 64;
   static constexpr std::size_t kMaxOpened = 4096;
+  static constexpr std::size_t kMaxOpenedTenants = 65'536;
 
   NamespaceTable();  // throws std::system_error
 
@@ -91,18 +96,23 @@ class NamespaceTable {
   // Returns the namespace, and creates it if needed. Each copy of the returned pointer counts as one session.
   [[nodiscard]] std::shared_ptr<Namespace> open(const std::string& name);
   [[nodiscard]] std::string generation(const std::string& name) const;
+  // Returns the text on which the card keys depend. For a tenant, it joins the namespace's generation and the
+  // tenant's own as a full name does, so that a clear of either changes the keys.
+  [[nodiscard]] std::string key_generation(const std::string& name) const;
   // The namespaces that have a session.
   [[nodiscard]] std::vector<NamespaceStatus> status() const;
-  // Returns the kv::generation_tag() of the values that the namespace's clients can reach with `secret`.
+  // Returns the kv::generation_tag() of the values that clients can reach with the namespace's `secret`.
   [[nodiscard]] std::uint8_t live_tag(const std::string& name, const kv::Secret& secret) const;
-  // Returns the namespaces in which a session has opened since the previous call, up to kMaxOpened.
+  // Returns the namespaces in which a session has opened since the previous call, up to kMaxOpened, and the
+  // tenants that have come into use, up to kMaxOpenedTenants.
   [[nodiscard]] std::set<std::string> take_opened();
+  void add_opened_tenant(const std::string& name);
   // A non-blocking eventfd that is signalled when a result of live_tag() or take_opened() may have changed.
   [[nodiscard]] int change_fd() const noexcept { return changed_.get(); }
   void signal_change() const noexcept;
 
-  // Switches the namespace to a new private generation. Returns the clear's sequence number, or nullopt if
-  // too many namespaces have a pending clear.
+  // Switches a namespace or a tenant to a new private generation. Returns the clear's sequence number, or
+  // nullopt if too many of its kind have a pending clear.
   [[nodiscard]] std::optional<std::uint64_t> clear(const std::string& name);
   // A non-blocking eventfd that clear() signals.
   [[nodiscard]] int clear_fd() const noexcept { return cleared_.get(); }
@@ -112,8 +122,12 @@ class NamespaceTable {
   void add_pending_clears(const ByNamespace& nonces);
   // Like add_pending_clears(), but also replaces a pending clear whose nonce is the one in `expected`.
   void replace_pending_clears(const ByNamespace& expected, const ByNamespace& nonces);
-  // Exempts `count` pending clears from kMaxPendingClears, so that peers cannot use up the clients' limit.
-  void set_adopted_clears(std::size_t count) noexcept { adopted_clears_ = count; }
+  // Exempts this many pending clears from kMaxPendingClears and kMaxPendingTenantClears, so that peers cannot
+  // use up the clients' limits.
+  void set_adopted_clears(std::size_t namespaces, std::size_t tenants) noexcept {
+    adopted_clears_ = namespaces;
+    adopted_tenant_clears_ = tenants;
+  }
   // Records that all clears up to sequence number `number` are saved, and will survive a crash.
   void set_saved(std::uint64_t number) noexcept { saved_ = number; }
   [[nodiscard]] std::uint64_t saved() const noexcept { return saved_; }
@@ -135,6 +149,8 @@ class NamespaceTable {
  private:
   [[nodiscard]] const std::string& shared_generation(const std::string& name) const;
   [[nodiscard]] std::string current_generation(const std::string& name) const;
+  [[nodiscard]] std::string joined_generation(const std::string& name) const;
+  [[nodiscard]] bool has_room_for_clear(const std::string& name) const;
   void notify_sessions();
 
   const TimePoint created_{monotonic_now()};
@@ -149,7 +165,9 @@ class NamespaceTable {
   std::uint64_t clears_{0};
   std::atomic<std::uint64_t> saved_{0};
   std::atomic<std::size_t> adopted_clears_{0};
+  std::atomic<std::size_t> adopted_tenant_clears_{0};
   std::set<std::string> opened_;
+  std::set<std::string> opened_tenants_;
   UniqueFd cleared_;
   UniqueFd changed_;
 };

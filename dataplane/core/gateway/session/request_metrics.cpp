@@ -81,6 +81,29 @@ void NamespaceCounters::count_copy(std::uint64_t bytes) noexcept {
   bytes_copied_.fetch_add(bytes, std::memory_order_relaxed);
 }
 
+void NamespaceCounters::Totals::add(const Totals& other) noexcept {
+  entries += other.entries;
+  succeeded += other.succeeded;
+  bytes += other.bytes;
+}
+
+void NamespaceCounters::add(const NamespaceCounters& other) noexcept {
+  const auto add_each = [](auto& sums, const auto& added) {
+    for (std::size_t i = 0; i < sums.size(); ++i)
+      sums[i] += added[i];
+  };
+  get_.add(other.get_);
+  put_.add(other.put_);
+  exists_.add(other.exists_);
+  prompt_hits_ += other.prompt_hits_;
+  bytes_copied_ += other.bytes_copied_;
+  reads_ += other.reads_;
+  read_us_ += other.read_us_;
+  add_each(misses_, other.misses_);
+  add_each(engine_counters_, other.engine_counters_);
+  add_each(lookup_latency_, other.lookup_latency_);
+}
+
 NamespaceSnapshot NamespaceCounters::snapshot() const {
   CounterValues values{{"gets", get_.entries.load()},
                        {"hits", get_.succeeded.load()},
@@ -109,17 +132,19 @@ NamespaceSnapshot NamespaceCounters::snapshot() const {
           .lookup_latency = std::vector<std::uint64_t>(lookup_latency_.begin(), lookup_latency_.end())};
 }
 
-NamespaceCounters& NamespaceMetrics::counters(const std::string& name, bool has_secret) {
+std::shared_ptr<NamespaceCounters> NamespaceMetrics::counters(const std::string& name, bool has_secret) {
   const std::lock_guard lock(mutex_);
   const bool own_entry = has_secret || entries_.size() < kLimit || entries_.contains(name);
-  return entries_[own_entry ? name : kOverflowName];
+  auto& entry = entries_[own_entry ? name : kOverflowName];
+  if (entry == nullptr) entry = std::make_shared<NamespaceCounters>();
+  return entry;
 }
 
 std::map<std::string, NamespaceSnapshot> NamespaceMetrics::snapshot() const {
   const std::lock_guard lock(mutex_);
   std::map<std::string, NamespaceSnapshot> values;
   for (const auto& [name, entry] : entries_)
-    values.emplace(name, entry.snapshot());
+    values.emplace(name, entry->snapshot());
   return values;
 }
 

@@ -7,6 +7,7 @@
 #include <cstddef>
 #include <cstdint>
 #include <map>
+#include <memory>
 #include <mutex>
 #include <span>
 #include <string>
@@ -47,7 +48,7 @@ struct NamespaceSnapshot {
   std::vector<std::uint64_t> lookup_latency;  // EXISTS requests per bucket
 };
 
-// The counters of one namespace, as docs/internals/protocol.md defines them. Thread-safe.
+// The counters of one namespace or tenant, as docs/internals/protocol.md defines them. Thread-safe.
 class NamespaceCounters {
  public:
   void count(const Request& request, std::chrono::nanoseconds duration) noexcept;
@@ -58,6 +59,7 @@ class NamespaceCounters {
   void count_for_engine(wire::EngineCounter counter, std::uint64_t amount) noexcept;
   void count_puts(std::span<const Entry> entries) noexcept { put_.add(Op::put, entries); }
   void count_copy(std::uint64_t bytes) noexcept;
+  void add(const NamespaceCounters& other) noexcept;
   [[nodiscard]] NamespaceSnapshot snapshot() const;
 
  private:
@@ -67,6 +69,7 @@ class NamespaceCounters {
     std::atomic<std::uint64_t> bytes{0};
 
     void add(Op op, std::span<const Entry> added) noexcept;
+    void add(const Totals& other) noexcept;
   };
   Totals get_;
   Totals put_;
@@ -87,14 +90,13 @@ class NamespaceMetrics {
   static constexpr std::size_t kLimit = 64;
   static constexpr const char* kOverflowName = "__other__";
 
-  // Returns the namespace's counters, which live as long as this object. With `has_secret`, kLimit does not
-  // apply.
-  [[nodiscard]] NamespaceCounters& counters(const std::string& name, bool has_secret);
+  // Returns the namespace's counters. With `has_secret`, kLimit does not apply.
+  [[nodiscard]] std::shared_ptr<NamespaceCounters> counters(const std::string& name, bool has_secret);
   [[nodiscard]] std::map<std::string, NamespaceSnapshot> snapshot() const;
 
  private:
   mutable std::mutex mutex_;
-  std::map<std::string, NamespaceCounters> entries_;
+  std::map<std::string, std::shared_ptr<NamespaceCounters>> entries_;
 };
 
 // The bytes that clients received, by the serial of the card that returned them. Unlike a card's own metrics,

@@ -99,38 +99,44 @@ class Session final : private FdHandler, private RequestSink {
   void choose_budgets();
 
   // Request handling.
-  void handle(const Frame& frame);
-  void dispatch(const Frame& frame);
+  // A parameter `tenant` is the full name of the frame's tenant, or empty.
+  void handle(Frame frame);
+  void dispatch(const Frame& frame, const std::string& tenant);
   void handle_hello(const Frame& frame);
   void open(const Frame& frame, const wire::Hello& hello, const HelloOutcome& outcome);
   void grant_features(const wire::Hello& hello, wire::Welcome& welcome);
   void grant_memory_tier(const wire::Hello& hello, wire::Welcome& welcome);
   [[nodiscard]] UniqueFd grant_arena(std::uint64_t requested, wire::Welcome& welcome);
-  void handle_transfer(const Frame& frame, Op op);
+  void handle_transfer(const Frame& frame, Op op, const std::string& tenant);
   [[nodiscard]] std::span<std::byte> inline_values(Request& request, const TransferBody& body,
                                                    const Frame& frame);
   void refuse_large_values(Request& request) const;
   void limit_write_rate(Request& request);
-  void handle_keys(const Frame& frame, Op op);
+  void handle_keys(const Frame& frame, Op op, const std::string& tenant);
   [[nodiscard]] bool is_prompt_lookup(const wire::Header& header) const noexcept;
   void handle_cancel(const Frame& frame);
-  void handle_report(const Frame& frame);
+  void handle_report(const Frame& frame, const std::string& tenant);
   void handle_announce(const Frame& frame);
-  void handle_clear(const Frame& frame);
+  void handle_clear(const Frame& frame, const std::string& tenant);
+  void refuse_clear(const Frame& frame, const std::string& tenant);
   void confirm_saved_clears();
-  void handle_stats(const Frame& frame);
+  void handle_stats(const Frame& frame, const std::string& tenant);
   void handle_register(const Frame& frame);
   [[nodiscard]] bool add_region(const Frame& frame);
   void reject_descriptor();
   [[nodiscard]] Request* find_outstanding(std::uint64_t request_id) const noexcept;
-  [[nodiscard]] std::unique_ptr<Request> admit(const Frame& frame, Op op);
+  [[nodiscard]] std::unique_ptr<Request> admit(const Frame& frame, Op op, const std::string& tenant);
   [[nodiscard]] const std::shared_ptr<const Keyspace>& keyspace();
+  [[nodiscard]] std::shared_ptr<const Keyspace> admit_tenant(const Frame& frame, const std::string& tenant);
+  [[nodiscard]] std::shared_ptr<Tenant> use_tenant(const std::string& tenant);
+  [[nodiscard]] KeyspaceSpec keyspace_spec(const std::string& name) const;
   void start(std::unique_ptr<Request> request, std::uint64_t bytes);
   void request_finished(Request& request) override;
   void request_released(Request& request) override;
 
   std::span<std::byte> reply(const wire::Header& request, std::size_t body_bytes);
-  void refuse(const wire::Header& request, wire::FrameStatus status, std::string_view message);
+  void refuse(const wire::Header& request, wire::FrameStatus status, std::string_view message,
+              NamespaceCounters* counters = nullptr);
   void send_error(std::uint64_t request_id, wire::FrameStatus status, std::string_view message);
   [[nodiscard]] const Limits& limits() const noexcept { return context_.shared.limits; }
   [[nodiscard]] bool has_secret() const noexcept { return !handshake_secrets_->empty(); }
@@ -149,7 +155,8 @@ class Session final : private FdHandler, private RequestSink {
   TimerId backlog_timer_{0};
 
   std::string namespace_name_;
-  NamespaceCounters* namespace_counters_{nullptr};
+  std::uint16_t version_{0};
+  std::shared_ptr<NamespaceCounters> namespace_counters_;
   bool matches_prefixes_{false};  // the client has sent an EXISTS with kPrefixOnly
   bool has_immutable_values_{false};
   bool uses_memory_{false};
@@ -158,12 +165,12 @@ class Session final : private FdHandler, private RequestSink {
   kv::Secret secret_{};
   Budgets budgets_;
   std::shared_ptr<const Keyspace> keyspace_;
-  std::uint32_t keyspace_dbs_{0};
-  std::string keyspace_generation_;
+  KeyspaceSpec keyspace_spec_;
   std::uint64_t generation_changes_{0};
   std::shared_ptr<Namespace> namespace_;
   std::deque<std::pair<std::uint64_t, wire::Header>> unsaved_clears_;  // sequence number and CLEAR request
   TimerId clear_timer_{0};
+  ByNamespace uncleared_tenants_;  // the key generation of each tenant whose CLEAR was refused
 
   bool regions_granted_{false};
   std::shared_ptr<arena::Lease> lease_;  // set while a local session is open

@@ -5,6 +5,7 @@
 #include "base/events.hpp"
 #include "base/guarded_memory.hpp"
 #include "base/pidfd.hpp"
+#include "kv/tenant_names.hpp"
 
 namespace akv::gateway {
 
@@ -63,7 +64,7 @@ SharedState::SharedState(Limits initial_limits, Secrets namespace_secrets, std::
 }
 
 Budgets SharedState::budgets_of(const std::string& name) {
-  if (!has_tenants()) return static_cast<const Budgets&>(*this);
+  if (!isolates_namespaces()) return static_cast<const Budgets&>(*this);
   const std::lock_guard lock(shares_mutex_);
   Budgets& shares = shares_[name];
   if (shares.arena == nullptr) {
@@ -107,19 +108,22 @@ std::vector<std::pair<std::string, std::uint64_t>> collect_stats(const SharedSta
   return stats;
 }
 
-std::string stats_json(const SharedState& state, const NamespaceCounters& own,
+std::string stats_json(const SharedState& state, const std::string& name, const NamespaceCounters& own,
                        std::uint64_t smallest_card_bytes) {
   auto stats = collect_stats(state);
-  if (state.has_tenants()) {
-    const CounterValues values = own.snapshot().counters;
+  if (kv::is_tenant(name) || state.isolates_namespaces()) {
+    NamespaceCounters sum;
+    if (!kv::is_tenant(name)) sum.add(own);
+    state.tenants.add_counts(name, sum);
+    const CounterValues values = sum.snapshot().counters;
     stats.assign(values.begin(), values.end());
   }
   stats.emplace_back("smallest_card_bytes", smallest_card_bytes);
   std::string text = "{";
   // Names are identifiers and values are numbers, so nothing needs escaping.
-  for (const auto& [name, value] : stats) {
+  for (const auto& [counter, value] : stats) {
     text += text.size() > 1 ? ",\"" : "\"";
-    text += name + "\":" + std::to_string(value);
+    text += counter + "\":" + std::to_string(value);
   }
   return text + "}";
 }

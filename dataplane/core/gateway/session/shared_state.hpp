@@ -25,6 +25,7 @@
 #include "gateway/protocol/limits.hpp"
 #include "gateway/session/namespaces.hpp"
 #include "gateway/session/request_metrics.hpp"
+#include "gateway/session/tenants.hpp"
 #include "memory/tier.hpp"
 
 namespace akv::gateway {
@@ -84,10 +85,9 @@ struct SharedState : Budgets {
   SharedState(Limits initial_limits, Secrets namespace_secrets, std::uint64_t memory_bytes,
               std::size_t workers);
 
-  // True if several namespaces have secrets. Namespaces without secrets are not separate tenants, because a
-  // client can then claim any name.
-  [[nodiscard]] bool has_tenants() const { return secrets.current()->size() > 1; }
-  // Returns the namespace's shares if has_tenants(), and otherwise the whole budgets.
+  // True if several namespaces have secrets. Without secrets, a client can claim any name.
+  [[nodiscard]] bool isolates_namespaces() const { return secrets.current()->size() > 1; }
+  // Returns the namespace's shares if isolates_namespaces(), and otherwise the whole budgets.
   [[nodiscard]] Budgets budgets_of(const std::string& name);
 
   const Limits limits;
@@ -101,6 +101,7 @@ struct SharedState : Budgets {
   PendingCopies pending_copies{*inline_memory, write_counters};
   LocationHints hints;
   NamespaceTable namespaces;
+  TenantTable tenants{namespaces};
   IncompatibleClients incompatible_clients;
   std::vector<Counters> counters;             // per worker
   std::unique_ptr<memory::Tier> memory_tier;  // null without Limits::has_memory_tier
@@ -119,9 +120,9 @@ struct SharedState : Budgets {
 
 // The counters of kCounterNames, summed over the workers, followed by the gauges.
 [[nodiscard]] std::vector<std::pair<std::string, std::uint64_t>> collect_stats(const SharedState& state);
-// Returns the body of the reply to STATS. With several tenants its only counters are `own`, because the
-// totals would reveal the hits and misses of other tenants.
-[[nodiscard]] std::string stats_json(const SharedState& state, const NamespaceCounters& own,
-                                     std::uint64_t smallest_card_bytes);
+// Returns the body of the reply to STATS for `name`, which is a tenant or the namespace that has the counters
+// `own`. An isolated namespace gets only its counters, because the totals would reveal the others' hits.
+[[nodiscard]] std::string stats_json(const SharedState& state, const std::string& name,
+                                     const NamespaceCounters& own, std::uint64_t smallest_card_bytes);
 
 }  // namespace akv::gateway
