@@ -8,7 +8,7 @@ from pathlib import Path
 import grpc
 
 from controlplane.base.addresses import AddressError, is_ip_address, is_loopback, parse_host_port
-from controlplane.base.channels import DIRECT_OPTIONS
+from controlplane.base.channels import DIRECT_OPTIONS, LARGE_RESPONSES
 from controlplane.base.unix_sockets import unix_target
 from controlplane.gateway.server_paths import SYSTEM_PATHS, default_paths, may_be_served
 from controlplane.security.credentials import CredentialFiles, Credentials, CredentialsError
@@ -17,6 +17,7 @@ from controlplane.security.tls_channel import TLS_OPTIONS, channel_credentials
 DEFAULT_PORT = 5000
 LOOPBACK = "127.0.0.1"
 # Default of AWC_ADMIN_SOCKET, which only root can open.
+_OPTIONS = (*DIRECT_OPTIONS, LARGE_RESPONSES)
 ADMIN_SOCKET = Path("/run/awide-cluster/admin.sock")
 _SOCKET_SCHEME = "unix:"
 
@@ -45,12 +46,12 @@ class Target:
         """Open a channel. The caller closes it."""
         if self.credentials is not None:
             secured = channel_credentials(self.credentials)
-            return grpc.secure_channel(self.address, secured, options=(*DIRECT_OPTIONS, *TLS_OPTIONS))
+            return grpc.secure_channel(self.address, secured, options=(*_OPTIONS, *TLS_OPTIONS))
         if self.is_socket:
             local = grpc.local_channel_credentials(grpc.LocalConnectionType.UDS)
             path = self.address.removeprefix(_SOCKET_SCHEME)
-            return grpc.secure_channel(unix_target(path), local, options=DIRECT_OPTIONS)
-        return grpc.insecure_channel(self.address, options=DIRECT_OPTIONS)
+            return grpc.secure_channel(unix_target(path), local, options=_OPTIONS)
+        return grpc.insecure_channel(self.address, options=_OPTIONS)
 
     def __str__(self) -> str:
         return self.address

@@ -146,6 +146,8 @@ class NamespaceTable:
         """Set the policies by namespace name. Call it before `Dataplane.start`."""
     def generation(self, name: str) -> str:
         """Return the generation in use, which includes any pending clear: 32 hex digits, or empty."""
+    def clear(self, name: str) -> int | None:
+        """Clear a namespace or a tenant. Return the clear's sequence number, or None if there is no room."""
     def pending_clears(self) -> tuple[int, dict[str, str]]:
         """List the clears that the shared generations do not include yet.
 

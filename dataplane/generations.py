@@ -17,7 +17,7 @@ from akv.v1 import cache_pb2, plan_pb2
 from controlplane.base.disk_errors import write_failure
 from controlplane.base.logging import LogRateLimiter, get_logger, repeat_field
 from controlplane.base.tasks import take_event
-from controlplane.model.namespace_names import Clear, ClearTable
+from controlplane.model.namespace_names import Clear, ClearTable, is_tenant, name_fields, split_name
 from dataplane._native import NamespaceTable
 from dataplane.saved_generations import (
     GENERATIONS_VERSION,
@@ -55,7 +55,7 @@ class GenerationStore:
         self._state = self._load()
         self._set_shared({})
         table.add_pending_clears(self._state.nonces)
-        table.set_adopted_clears(len(self._state.clears) - len(self._state.own))
+        self._count_adopted()
         self._recorded: dict[str, _RecordedClear] = {}
         self._lock = asyncio.Lock()
         self._failing = False
@@ -75,6 +75,11 @@ class GenerationStore:
                     await asyncio.sleep(RETRY_SECONDS)
         finally:
             loop.remove_reader(self._table.clear_fd)
+
+    async def save(self) -> None:
+        """Save the clears in the table now, for a caller that does not `run`. Raises OSError on failure."""
+        async with self._lock:
+            await self._write(self._state)
 
     async def apply(self, cluster_uuid: str, shared: plan_pb2.GenerationTable) -> None:
         """Switch to a cluster's generations, unless the same or a later revision of them is in use."""
@@ -162,9 +167,9 @@ class GenerationStore:
         return {*self._state.namespaces, *self._table.pending_clears()[1]}
 
     def has_lost_generation(self, name: str) -> bool:
-        """Return True if the namespace uses a private generation because the saved clears were damaged."""
-        shared = self._state.shared_generation(name)
-        return self._state.safe_generation(shared) != shared
+        """Return True if a namespace or tenant uses private keys because the saved clears were damaged."""
+        generations = map(self._state.shared_generation, {name, split_name(name)[0]})
+        return any(self._state.safe_generation(shared) != shared for shared in generations)
 
     async def _adopt(self, clears: dict[str, Clear]) -> None:
         old = self._state
@@ -173,6 +178,11 @@ class GenerationStore:
         await self._save(old.model_copy(update={"clears": old.clears | clears}))
         if (suppressed := self._log_limiter.admit(self._adopt)) is not None:
             log.info("Clears of peers adopted", namespaces=len(clears), **repeat_field(suppressed))
+
+    def _count_adopted(self) -> None:
+        adopted = self._state.clears.keys() - self._state.own
+        tenants = sum(map(is_tenant, adopted))
+        self._table.set_adopted_clears(len(adopted) - tenants, tenants)
 
     def _on_clear(self) -> None:
         os.eventfd_read(self._table.clear_fd)
@@ -216,6 +226,20 @@ class GenerationStore:
         return state
 
     async def _save(self, state: SavedGenerations) -> None:
+        """Like `_write`, but log a failure, and let `run` retry."""
+        try:
+            await self._write(state)
+        except OSError as error:
+            path = self._file.path
+            if self._log_limiter.admit(path) is not None:
+                fields = {"file": str(path), "reason": write_failure(path, error)}
+                log.error("namespace_generations_not_saved", **fields)  # noqa: TRY400 - no traceback needed
+            self._failing = True
+            self._unsaved.set()
+        else:
+            self._failing = False
+
+    async def _write(self, state: SavedGenerations) -> None:
         """Save `state` with the pending clears of the native table, which may include new clients' clears."""
         number, pending = self._table.pending_clears()
         clears = {name: clear for name, clear in state.clears.items() if name in pending}
@@ -226,21 +250,11 @@ class GenerationStore:
             clears[name] = Clear(max(time.time(), earliest), nonce)
             own.add(name)
             if (suppressed := self._log_limiter.admit(name)) is not None:
-                log.info("namespace_cleared", namespace=name, **repeat_field(suppressed))
+                log.info("namespace_cleared", **name_fields(name), **repeat_field(suppressed))
         self._state = state.model_copy(update={"clears": clears, "own": frozenset(own)})
-        self._table.set_adopted_clears(len(clears) - len(own))
-        path = self._file.path
-        try:
-            await asyncio.to_thread(self._file.write, self._state)
-        except OSError as error:
-            if self._log_limiter.admit(path) is not None:
-                fields = {"file": str(path), "reason": write_failure(path, error)}
-                log.error("namespace_generations_not_saved", **fields)  # noqa: TRY400 - no traceback needed
-            self._failing = True
-            self._unsaved.set()
-        else:
-            self._failing = False
-            self._table.set_saved(number)
+        self._count_adopted()
+        await asyncio.to_thread(self._file.write, self._state)
+        self._table.set_saved(number)
 
 
 def _forgotten_clears(old: SavedGenerations, new: SavedGenerations) -> set[str]:

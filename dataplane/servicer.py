@@ -26,6 +26,7 @@ from dataplane._native import (
 from dataplane.engine_history import EngineHistory
 from dataplane.fingerprints import parse_announcements
 from dataplane.generations import GenerationStore
+from dataplane.namespace_status import add_namespace_counters
 from dataplane.plans import (
     StalePlanError,
     change_between,
@@ -131,19 +132,13 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
         cards = await asyncio.to_thread(self._dataplane.status)
         counters = self._dataplane.counters()
         states = self._dataplane.namespaces.status()
-        return dataplane_pb2.GetStatusResponse(
+        response = dataplane_pb2.GetStatusResponse(
             cards=map(_card_status, cards),
             card_metric_help=CARD_METRIC_HELP,
             counters=counters,
             gauge_names=sorted(counters.keys() - COUNTER_NAMES),
             latency=map(_histogram, self._dataplane.latency()),
             delivered_bytes=self._dataplane.delivered_bytes(),
-            namespaces={
-                name.decode(errors="backslashreplace"): dataplane_pb2.NamespaceStatus(
-                    counters=values, lookup_latency=latency
-                )
-                for name, (values, latency) in self._dataplane.namespace_metrics().items()
-            },
             worker_stall_seconds=self._dataplane.heartbeat(),
             reload_failed=self._reload_failed(),
             backend=self._backend,
@@ -173,6 +168,8 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
             start_time_seconds=self._started,
             plan_sequence=self._plan.sequence if self._plan is not None and self._settled else 0,
         )
+        add_namespace_counters(response, self._dataplane)
+        return response
 
     async def SyncClears(
         self, request: dataplane_pb2.SyncClearsRequest, context: _Context

@@ -58,7 +58,7 @@ _VALIDATORS: dict[str, JsonSchemaValue] = {
     "_service_id": {"type": ["string", "integer"], "pattern": f"^{_PORT}$", "minimum": 1, "maximum": 65535},
     "_worker_count": {"minimum": 1, "maximum": MAX_WORKERS},
     "absolute_path": {"pattern": "^/"},
-    "check_namespace_name": {"minLength": 1, "maxLength": MAX_NAME_BYTES},
+    "check_own_name": {"minLength": 1, "maxLength": MAX_NAME_BYTES},
     "ip_address": {"pattern": f"^{_IP}$"},
     "socket_path": {"pattern": "^/"},
 }

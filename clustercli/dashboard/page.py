@@ -13,6 +13,7 @@ from clustercli.output import to_document
 from clustercli.render import traffic as render
 from clustercli.render.common import time_text
 from clustercli.render.health import STATUS_REQUESTS, fill, notices, status_document
+from clustercli.render.tenants import tenant_documents, tenant_table
 from clustercli.render.traffic import MEASURES, Document
 from controlplane.base.units import duration_text, format_bytes
 from controlplane.health.assessment import HEALTHY
@@ -116,6 +117,9 @@ def _panels(
     slots = {card.xdp_serial: card.slot for card in data["cards"].cards} if in_cluster else {}
     yield "alarms", "alarms", _alarms(status)
     yield "cache", "traffic", _cache(traffic, run_command) if traffic else ("Cache", None, [])
+    if traffic and traffic["tenants"]:
+        listing = data["tenants"] if "tenants" in data and not readings["tenants"].is_stale else None
+        yield "tenants", "traffic", _tenants(tenant_documents(listing, data["traffic"]))
     if own or not remote:
         yield "cards", "cards", _cards("Cards", own, series, slots)
     if remote:
@@ -182,6 +186,11 @@ def _cache(traffic: Document, run_command: str) -> Panel:
     total = traffic["cluster"]["total"]
     caption = f"saved {render.saved_text(total)}" if total["prompt_tokens"] else "instead of computed"
     return "Cache", content, [Tile("Tokens restored", f"{total['restored_tokens']:,}", caption)]
+
+
+def _tenants(tenants: list[Document]) -> Panel:
+    detail = tenant_table(tenants)
+    return "Tenants", [_text_table(detail), small(detail["note"])], []
 
 
 def _text_table(detail: Document) -> Element:

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from akv.v1 import cluster_pb2, fleet_pb2
+from akv.v1 import cache_pb2, cluster_pb2, fleet_pb2
 from clustercli.call import CallError, UnsupportedCallError
 from clustercli.dashboard.page import Reading, page_document
 from clustercli.output import escape_document
@@ -24,6 +24,8 @@ from clustercli.session import CHECK_SECONDS, Session
 REFRESH_SECONDS = 1.5
 TRAFFIC_REFRESH_SECONDS = 3.0
 SLOW_REFRESH_SECONDS = 5.0
+# A list of the tenants' bytes queries every card.
+TENANTS_REFRESH_SECONDS = 10.0
 # The checks of a cluster host test its disk and probe every other host.
 CLUSTER_CHECK_SECONDS = 30.0
 # A browser's request waits this long for calls in progress, and then uses the previously cached results.
@@ -79,6 +81,7 @@ class DashboardState:
         self._run_command = run_command
         requests = {
             **STATUS_REQUESTS,
+            "traffic": cache_pb2.GetTrafficRequest(with_tenants=True),
             "members": cluster_pb2.GetMembersRequest(probe=True),
             "cluster": cluster_pb2.GetClusterRequest(),
             "events": cluster_pb2.ListEventsRequest(limit=EVENTS),
@@ -89,12 +92,14 @@ class DashboardState:
         self._sources["traffic"].interval = TRAFFIC_REFRESH_SECONDS
         self._sources["checks"] = _Source(partial(self._call, requests["checks"], CHECK_SECONDS))
         self._sources["fabrics"] = _Source(self._fabrics, SLOW_REFRESH_SECONDS)
+        self._sources["tenants"] = _Source(self._tenant_bytes, TENANTS_REFRESH_SECONDS)
         self._pool = ThreadPoolExecutor(len(self._sources))
 
     async def read(self) -> Any:
         """Refresh the data sources that are due, and return the content of the page."""
         in_cluster = self._sources["members"].data is not None
         self._sources["checks"].interval = CLUSTER_CHECK_SECONDS if in_cluster else REFRESH_SECONDS
+        self._sources["tenants"].interval = TENANTS_REFRESH_SECONDS if self._has_tenants else 0
         for source in self._sources.values():
             if source.task is None and time.monotonic() >= source.due_at:
                 source.task = asyncio.create_task(source.refresh(self._pool))
@@ -103,6 +108,14 @@ class DashboardState:
         readings = {name: source.reading() for name, source in self._sources.items() if source.supported}
         # Escape the strings, because Unicode bidirectional overrides can disguise a name in a browser.
         return escape_document(page_document(readings, self._run_command))
+
+    @property
+    def _has_tenants(self) -> bool:
+        traffic = self._sources["traffic"].data
+        return bool(traffic and traffic.tenants)
+
+    def _tenant_bytes(self) -> cache_pb2.ListNamespacesResponse | None:
+        return self._call(cache_pb2.ListNamespacesRequest()) if self._has_tenants else None
 
     def _fabrics(self) -> list[tuple[fleet_pb2.Fabric, fleet_pb2.Fabric]]:
         """Return each fabric's summary, and its details with the topology."""

@@ -6,12 +6,13 @@ from typing import Any
 
 from rich.console import Group, RenderableType
 
-from clustercli.render.common import new_table, time_text
+from clustercli.render.common import new_table, stored_text, time_text
 from clustercli.render.status import GATEWAYS_UNKNOWN
+from clustercli.render.tenants import tenant_section
 from controlplane.base.units import format_bytes
 
 
-def namespaces_table(document: dict[str, Any]) -> RenderableType:
+def namespaces_table(document: dict[str, Any], *, all_tenants: bool = False) -> RenderableType:
     headings = ("name", "on the cards", "last cleared", "gateways with clients", "gateways behind", "models")
     table = new_table("namespaces", headings)
     for namespace in document["namespaces"]:
@@ -20,11 +21,13 @@ def namespaces_table(document: dict[str, Any]) -> RenderableType:
             "unknown" if n is None else str(n) for n in (namespace["gateways"], namespace["gateways_behind"])
         )
         models = (f"{use['model']}, last used {time_text(use['last_used'])}" for use in namespace["models"])
-        table.add_row(namespace["name"], _stored_text(namespace), cleared, *counts, "\n".join(models) or "-")
+        table.add_row(namespace["name"], stored_text(namespace), cleared, *counts, "\n".join(models) or "-")
     notes = []
     if document["unnamed_bytes"]:
         size = format_bytes(document["unnamed_bytes"])
-        notes.append(f"Another {size} belong to namespaces that are listed once a client connects to them.")
+        notes.append(
+            f"Another {size} belong to namespaces or tenants that are listed once a client uses them."
+        )
     if document["unreported_cards"]:
         cards = ", ".join(document["unreported_cards"])
         notes.append(
@@ -32,23 +35,25 @@ def namespaces_table(document: dict[str, Any]) -> RenderableType:
         )
     if document["gateways_unknown"]:
         notes.append(f"Namespaces may be missing: {GATEWAYS_UNKNOWN}.")
-    return Group(table, *notes)
+    return Group(table, *tenant_section(document["tenants"], lists_all=all_tenants), *notes)
 
 
-def _stored_text(namespace: dict[str, Any]) -> str:
-    if namespace["used_bytes"] is None:
-        return "unknown"
-    text = format_bytes(namespace["used_bytes"])
-    if namespace["cleared_bytes"]:
-        text += f" (+ {format_bytes(namespace['cleared_bytes'])} cleared)"
+def cleared_text(entry: dict[str, Any], program: str = "clustercli", *, is_stopped: bool = False) -> str:
+    name, tenant = entry["name"], entry["tenant"]
+    text = f"Tenant {tenant} of namespace {name} is cleared." if tenant else f"Namespace {name} is cleared."
+    if is_stopped:
+        text += f" The server is stopped, so check the name with `{program} namespace list`."
+    elif entry["gateways"] == 0:
+        text += f" It has no client now, so check its name with `{program} namespace list`."
+    else:
+        text += f" `{program} namespace list` shows whether any gateway is still behind."
+    if tenant:
+        text += (
+            "\nOnly a clear of the whole namespace reaches what was stored before the tenant was listed."
+            "\nA running engine still has the tenant's prompts in its own GPU cache. Give the tenant a new "
+            "cache_salt, or reset that cache."
+        )
     return text
-
-
-def cleared_text(namespace: dict[str, Any], program: str = "clustercli") -> str:
-    text = f"Namespace {namespace['name']} is cleared."
-    if namespace["gateways"] == 0:
-        return f"{text} It has no client now, so check its name with `{program} namespace list`."
-    return f"{text} `{program} namespace list` shows whether any gateway is still behind."
 
 
 def unmarked_text(path: str, reason: str, program: str) -> str:
@@ -60,7 +65,8 @@ def unmarked_text(path: str, reason: str, program: str) -> str:
 
 
 def pruned_text(document: dict[str, Any]) -> str:
-    return f"Freed {document['freed']} records. {document['kept']} namespaces with clients keep their blocks."
+    text = f"Freed {document['freed']} records. {document['kept']} namespaces with clients keep their blocks."
+    return f"{text} So do {document['kept_tenants']} of their tenants." if document["kept_tenants"] else text
 
 
 def drain_text(document: dict[str, Any]) -> str:

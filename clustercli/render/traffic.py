@@ -10,7 +10,8 @@ from rich.table import Table
 
 from akv.v1 import cache_pb2, cluster_pb2
 from clustercli.output import to_document
-from clustercli.render.common import new_table, version_text
+from clustercli.render.common import new_table, text_table, version_text
+from clustercli.render.tenants import tenant_documents, tenant_section
 from controlplane.base.units import duration_text, format_bytes
 from controlplane.health.savings import saving_text
 from controlplane.model.misses import MISS_REASONS
@@ -265,9 +266,12 @@ def _engine_rows(groups: list[Document]) -> list[list[str]]:
 
 
 def stats_document(
-    traffic: cache_pb2.GetTrafficResponse, usage: cluster_pb2.GetCardUsageResponse
+    traffic: cache_pb2.GetTrafficResponse,
+    usage: cluster_pb2.GetCardUsageResponse,
+    listing: cache_pb2.ListNamespacesResponse | None = None,
 ) -> Document:
-    return {**to_document(traffic), "usage": to_document(usage)["cards"]}
+    tenants = tenant_documents(listing, traffic)
+    return {**to_document(traffic), "tenants": tenants, "usage": to_document(usage)["cards"]}
 
 
 def stats_tables(document: Document) -> RenderableType:
@@ -284,20 +288,13 @@ def stats_tables(document: Document) -> RenderableType:
         fill = f"{usage['used_bytes'] / capacity:.0%} of {format_bytes(capacity)}" if capacity else "unknown"
         _add_series(cards, usage["xdp_serial"], series, fill, eviction_text(usage))
 
-    details = map(_text_table, detail_tables(document))
-    gateways = _text_table(gateway_table(document))
+    details = [*map(text_table, detail_tables(document)), *tenant_section(document["tenants"])]
+    gateways = text_table(gateway_table(document))
     period = f"{period_text(document)} Each bar is {document['step_seconds']:.0f} s."
     wear = _wear_table(document["usage"])
     total = document["cluster"]["total"]
     saved = [f"Saved: {saved_text(total)}"] if total and total["prompt_tokens"] else []
     return Group(namespaces, *saved, *details, cards, wear, gateways, period, *traffic_warnings(document))
-
-
-def _text_table(detail: Document) -> Table:
-    table = new_table(detail["title"], detail["headings"])
-    for row in detail["rows"]:
-        table.add_row(*row)
-    return table
 
 
 def gateway_table(traffic: Document) -> Document:

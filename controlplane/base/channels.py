@@ -12,6 +12,8 @@ from controlplane.base.request_errors import Unavailable
 
 # Ignore the environment's HTTP proxy, and share no connection or reconnect backoff with another channel.
 DIRECT_OPTIONS = (("grpc.enable_http_proxy", 0), ("grpc.use_local_subchannel_pool", 1))
+# A list of tenants may exceed gRPC's default limit of 4 MiB.
+LARGE_RESPONSES = ("grpc.max_receive_message_length", 64 << 20)
 RETRY_ADVICE = "retry in a few seconds, or see clustercli alarms"
 
 ChannelFactory = Callable[[str], grpc.aio.Channel]

@@ -11,6 +11,7 @@ from prometheus_client.core import HistogramMetricFamily, Metric
 
 from akv.v1 import dataplane_pb2
 from controlplane.base.version import package_version
+from controlplane.gateway.tenant_metrics import render_tenant_counters
 from controlplane.model.misses import MISS_REASONS
 from controlplane.model.plan import GatewayPlan
 from controlplane.model.token_sources import TOKEN_SOURCES
@@ -120,6 +121,7 @@ STATS_HELP = {
     "sessions_closed": "Client sessions that have ended.",
     "sessions_opened": "Client sessions that have started.",
     "sessions_refused": "Client connections refused before a session started.",
+    "tenant_requests_refused": "Requests refused because too many tenants were in use or had been cleared.",
     "sessions_stalled": "Sessions closed because the client read its replies too slowly.",
 }
 _PATH_METRICS: dict[str, tuple[str, Callable[[dataplane_pb2.PathStatus], float]]] = {
@@ -192,7 +194,8 @@ class GatewayStatus:
 
 def render(status: GatewayStatus) -> str:
     """Format the status file. Unknown values are omitted, so that stale data never appears current."""
-    return generate_latest(status).decode()
+    tenants = render_tenant_counters(status.dataplane.tenants) if status.dataplane else ""
+    return tenants + generate_latest(status).decode()
 
 
 def _process_metrics(status: GatewayStatus) -> Iterator[Metric]:

@@ -10,6 +10,7 @@ from collections.abc import Iterable
 
 from akv.v1 import cache_pb2, dataplane_pb2
 from controlplane.base.version import package_commit, package_version
+from controlplane.gateway.tenant_reporter import TenantReporter
 from controlplane.gateway.traffic import IdleDetector, Reading, SaturationDetector, TrafficSampler
 from controlplane.model.alarms import CONNECTION_LIMIT, INCOMPATIBLE_VERSION, SATURATED, SLOW
 from controlplane.model.compatibility import refusal_between
@@ -75,6 +76,7 @@ class ReportBuilder:
             dataplane_version=cache_pb2.Version(release=status.version, commit=status.commit),
             refusals=_refusals(status),
             capacity=status.capacity,
+            has_tenants=bool(status.tenant_generations),
             unencrypted_paths=unencrypted_paths(status.cards)[:MAX_UNENCRYPTED_PATHS],
         )
         routable = {card.serial for card in plan.cards if card.reason is None} if plan else set()
@@ -99,7 +101,10 @@ class ReportBuilder:
 
 
 class GatewayReporter:
-    """Keeps the gateway's next report. `changed` is set when the report should be sent early."""
+    """Keeps the gateway's next report. `changed` is set when the report should be sent early.
+
+    `tenants` keeps the separate report of the gateway's tenants.
+    """
 
     def __init__(self) -> None:
         self._builder = ReportBuilder()
@@ -111,6 +116,7 @@ class GatewayReporter:
         self._idle = IdleDetector()
         self._saturation = SaturationDetector()
         self.changed = asyncio.Event()
+        self.tenants = TenantReporter()
 
     @property
     def has_status(self) -> bool:
@@ -129,6 +135,7 @@ class GatewayReporter:
         compatible = _dataplane_refusal(status) is None
         if plan is not None and not status.plan_sequence and compatible:
             return
+        self.tenants.update(status)
         previous = self._report
         self._report = self._builder.build(status, plan)
         self._reading = Reading(status, time.monotonic())

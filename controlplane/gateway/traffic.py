@@ -143,17 +143,17 @@ def _sample_between(before: Reading, after: Reading) -> cache_pb2.TrafficSample:
     sample = cache_pb2.TrafficSample(id=secrets.randbits(64), seconds=after.time - before.time)
     restarted = after.dataplane_start != before.dataplane_start
     for name, values in after.namespaces.items():
-        increase = _increase(None if restarted else before.namespaces.get(name), values)
+        increase = increase_between(None if restarted else before.namespaces.get(name), values)
         if any(increase) or name in after.clients:
             sample.namespaces.append(_counts(name, increase))
     for serial, values in after.cards.items():
-        increase = _increase(None if restarted else before.cards.get(serial), values)
+        increase = increase_between(None if restarted else before.cards.get(serial), values)
         if any(increase):
             sample.cards.append(_counts(serial, increase))
     return sample
 
 
-def _increase(before: Sequence[int] | None, after: Sequence[int]) -> Sequence[int]:
+def increase_between(before: Sequence[int] | None, after: Sequence[int]) -> Sequence[int]:
     """Return the increase of each counter, or `after` if the counters were reset.
 
     A card's counters restart from zero whenever the card is added to the dataplane.

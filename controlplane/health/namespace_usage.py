@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from akv.v1 import cache_pb2 as pb
 from controlplane.health.identify import CardIdentifier, IdentifyError, StoredNamespace
 from controlplane.health.usage import identify_card
-from controlplane.model.namespace_names import is_namespace_name, namespace_id
+from controlplane.model.namespace_names import full_name, is_namespace_name, namespace_id, split_name
 from controlplane.model.nvme import CardPath
 
 # Leaves time for the rest of ListNamespaces, so that a dead card does not fail the call.
@@ -25,7 +25,7 @@ class NamespaceUsage:
 
     Attributes:
         unreported_cards: The serials of the cards that are missing from the sums.
-        names: The namespaces that have blocks, and whose names some card knows.
+        names: The namespaces and tenants that have blocks, and whose names some card knows.
     """
 
     unreported_cards: set[str]
@@ -42,20 +42,46 @@ class NamespaceUsage:
                 self.names.add(stored.name)
 
     def describe(self, namespaces: Iterable[pb.CacheNamespace]) -> pb.ListNamespacesResponse:
-        """Return the namespaces with their bytes, which stay unset unless every card has reported."""
-        response = pb.ListNamespacesResponse(
-            namespaces=namespaces, unreported_cards=sorted(self.unreported_cards)
-        )
-        if self.unreported_cards:
-            return response
-        unnamed = self.live + self.retired
-        for namespace in response.namespaces:
-            number = namespace_id(namespace.name)
-            namespace.used_bytes = min(self.live[number], _MAX_UINT64)
-            namespace.cleared_bytes = min(self.retired[number], _MAX_UINT64)
-            del unnamed[number]
-        response.unnamed_bytes = min(unnamed.total(), _MAX_UINT64)
+        """Return `split_tenants` with the bytes, which stay unset unless every card has reported."""
+        response = split_tenants(namespaces)
+        response.unreported_cards.extend(sorted(self.unreported_cards))
+        if not self.unreported_cards:
+            self._add_bytes(response)
         return response
+
+    def _add_bytes(self, response: pb.ListNamespacesResponse) -> None:
+        ids = {namespace.name: {namespace_id(namespace.name)} for namespace in response.namespaces}
+        for tenant in response.tenants:
+            number = namespace_id(full_name(tenant.namespace, tenant.tenant))
+            self._set_bytes(tenant, {number})
+            ids.setdefault(tenant.namespace, set()).add(number)
+        for namespace in response.namespaces:
+            self._set_bytes(namespace, ids[namespace.name])
+        named = set().union(*ids.values())
+        unnamed = (count for number, count in (self.live + self.retired).items() if number not in named)
+        response.unnamed_bytes = min(sum(unnamed), _MAX_UINT64)
+
+    def _set_bytes(self, row: pb.CacheNamespace | pb.CacheTenant, ids: set[int]) -> None:
+        row.used_bytes = min(sum(self.live[number] for number in ids), _MAX_UINT64)
+        row.cleared_bytes = min(sum(self.retired[number] for number in ids), _MAX_UINT64)
+
+
+def split_tenants(entries: Iterable[pb.CacheNamespace]) -> pb.ListNamespacesResponse:
+    """Return the entries with a tenant's full name as `tenants`, and the others as `namespaces`."""
+    response = pb.ListNamespacesResponse()
+    for entry in entries:
+        namespace, tenant = split_name(entry.name)
+        if tenant:
+            response.tenants.add(
+                namespace=namespace,
+                tenant=tenant,
+                cleared=entry.cleared,
+                gateways=entry.gateways if entry.HasField("gateways") else None,
+                gateways_behind=entry.gateways_behind if entry.HasField("gateways_behind") else None,
+            )
+        else:
+            response.namespaces.append(entry)
+    return response
 
 
 class NamespaceUsageReader:

@@ -13,6 +13,7 @@ from pydantic import TypeAdapter, ValidationError
 
 from akv.v1 import cache_pb2 as pb
 from controlplane.base.request_errors import InvalidRequest, ResourceExhausted
+from controlplane.health.tenant_reports import TenantReports, tenant_totals
 from controlplane.health.traffic_history import TrafficHistory, parse_sample
 from controlplane.model.alarms import Alarm
 from controlplane.model.fingerprints import group_engines, latest_uses
@@ -47,6 +48,7 @@ class _CertificateReports:
         self.over_quota_until = float("-inf")
         self._serials: Counter[str] = Counter()
         self._announcements = 0
+        self.tenants = TenantReports()
 
     def add(self, gateway_id: str, report: GatewayReport, now: float) -> None:
         self.expire(now)
@@ -71,6 +73,7 @@ class _CertificateReports:
             )
 
     def expire(self, now: float) -> None:
+        self.tenants.expire(now)
         while self.reports:
             gateway_id, (expiry, _) = next(iter(self.reports.items()))
             if expiry > now:
@@ -124,15 +127,28 @@ class ReportTable:
         if sample is not None and (previous is None or previous.sample_id != report.sample_id):
             self._history.add(certificate, sample, now)
 
-    def traffic(self, now: float, revoked: Container[str] = ()) -> pb.GetTrafficResponse:
+    def add_tenants(self, certificate: str, request: pb.ReportTenantsRequest, now: float) -> None:
+        """Replace a gateway's report of its tenants. Raises InvalidRequest if the report is malformed."""
+        sent = self._certificates[certificate]
+        # Ignoring unknown gateways puts these reports under the limit of `MAX_GATEWAYS`.
+        if request.gateway_id not in sent.reports:
+            raise InvalidRequest("gateway_id: this gateway has sent no other report yet")
+        sent.tenants.add(request, now)
+
+    def traffic(
+        self, now: float, revoked: Container[str] = (), *, with_tenants: bool = False
+    ) -> pb.GetTrafficResponse:
         """Return the traffic, and the gateways and engines whose reports have not expired.
 
         Args:
             now: The current time.
             revoked: Certificate names whose reports are deleted first.
+            with_tenants: Include the totals of the tenants.
         """
         self._expire(now, revoked)
         response = self._history.summary(now)
+        if with_tenants:
+            response.tenants.extend(tenant_totals(sent.tenants for sent in self._certificates.values()))
         response.over_quota.extend(self._over_quota(now))
         # Interleave the certificates, so that one certificate's gateways cannot fill the truncated list.
         gateways = sorted(
@@ -168,7 +184,12 @@ class ReportTable:
         return response
 
     def summary(
-        self, now: float, revoked: Container[str] = (), *, cards_only: bool = False
+        self,
+        now: float,
+        revoked: Container[str] = (),
+        *,
+        cards_only: bool = False,
+        with_tenants: bool = False,
     ) -> pb.ReportSummary:
         """Sum up the reports that have not expired.
 
@@ -176,6 +197,7 @@ class ReportTable:
             now: The current time.
             revoked: Certificate names whose reports are deleted first.
             cards_only: Omit the namespaces, which take most of the time to summarize.
+            with_tenants: Include the generations of the tenants in use.
 
         Returns:
             The summary, which is not `complete` until every gateway has had time to report in this term.
@@ -211,7 +233,15 @@ class ReportTable:
         for sent in self._certificates.values():
             for alarm in islice(sent.version_alarms(), MAX_VERSION_ALARMS):
                 summary.version_alarms.add(**asdict(alarm))
+        if with_tenants:
+            self._add_tenants(summary)
         return summary
+
+    def _add_tenants(self, summary: pb.ReportSummary) -> None:
+        summary.tenants_complete = summary.complete
+        for sent in self._certificates.values():
+            gateways = [gateway_id for gateway_id, (_, report) in sent.reports.items() if report.has_tenants]
+            sent.tenants.summarize(gateways, summary)
 
     def _expire(self, now: float, revoked: Container[str]) -> None:
         for name in [name for name in self._certificates if name in revoked]:
@@ -252,6 +282,7 @@ def _parse(request: pb.ReportGatewayRequest) -> GatewayReport:
         "copies_pending": request.progress.copies_pending,
         "copies_failed": request.progress.copies_failed,
         "idle": request.idle,
+        "has_tenants": request.has_tenants,
         "card_faults": dict(request.card_faults),
         "unencrypted_paths": tuple(request.unencrypted_paths),
         "hostname": request.hostname,

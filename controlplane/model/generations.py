@@ -7,6 +7,7 @@ docs/internals/architecture.md#clears.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from hashlib import blake2b
@@ -14,19 +15,25 @@ from typing import Annotated
 
 from pydantic import Field, FiniteFloat
 
+from controlplane.model.namespace_names import split_name
 from controlplane.model.namespaces import Generation, NamespaceName
 
 # Namespace records are limited, because every gateway reads all records after each change in the cluster.
+# The quota applies to namespaces and to tenants separately.
 MAX_RECORDS_PER_CERTIFICATE = 2048
+# The administrators' quota of tenants' records. Their clears of namespaces are not limited.
+MAX_ADMIN_TENANT_RECORDS = 8192
 # The namespaces that a prune keeps must all fit into one etcd value, `DefaultGenerations.kept`.
 MAX_KEPT_NAMESPACES = 2048
+# The kept tenants share that value, and may fill it up to this size. etcd allows 1.5 MiB per request.
+_MAX_KEPT_BYTES = 1 << 20
 # etcd allows 128 operations or comparisons in a transaction.
 MAX_NAMES_PER_WRITE = 100
 
 
 @dataclass(frozen=True, slots=True)
 class NamespaceRecord:
-    """A namespace that was cleared, stored at `/cluster/namespaces/<name>`.
+    """A namespace or a tenant that was cleared, stored at `/cluster/namespaces/<name>`.
 
     Attributes:
         cleared: Unix time of the latest clear, for display only.
@@ -45,7 +52,7 @@ class DefaultGenerations:
 
     Attributes:
         etcd_cluster_id: The etcd cluster that wrote this record, or 0. A restore or recovery changes the ID.
-        kept: The generations of the namespaces that were in use during the latest prune.
+        kept: The generations of the namespaces and tenants that were in use during the latest prune.
     """
 
     etcd_cluster_id: Annotated[int, Field(ge=0)] = 0
@@ -128,13 +135,46 @@ def generations_to_keep(
         known: The table that this host read last before a restore, or else `table`.
         etcd_cluster_id: As in `provisional_table`.
     """
+    confirmed = _confirmed_names(table, reported, known, etcd_cluster_id)
+    return {name: table.of(name) for name in confirmed[:MAX_KEPT_NAMESPACES]}
+
+
+def with_kept_tenants(
+    kept: Mapping[str, str],
+    table: GenerationTable,
+    reported: Mapping[str, Mapping[str, int]],
+    known: GenerationTable,
+    etcd_cluster_id: int,
+) -> dict[str, str]:
+    """Return `kept`, followed by those tenants of its namespaces that qualify in the same way, and fit.
+
+    `reported` has the tenants' own generations by full name. Every other tenant gets the new default
+    generation, so the prune may delete its record although its namespace is kept.
+    """
+    extended = dict(kept)
+    room = _MAX_KEPT_BYTES - len(json.dumps(extended))
+    for name in _confirmed_names(table, reported, known, etcd_cluster_id):
+        if split_name(name)[0] in kept:
+            room -= len(json.dumps({name: table.of(name)}))
+            if room < 0:
+                break
+            extended[name] = table.of(name)
+    return extended
+
+
+def _confirmed_names(
+    table: GenerationTable,
+    reported: Mapping[str, Mapping[str, int]],
+    known: GenerationTable,
+    etcd_cluster_id: int,
+) -> list[str]:
     confirmed = []
     for name, gateways in reported.items():
         generation = table.of(name)
         others = {*gateways, known.of(name)} - {generation}
         if generation in gateways and others <= {_unknown(generation, etcd_cluster_id)}:
             confirmed.append((-gateways[generation], name))
-    return {name: table.of(name) for _, name in sorted(confirmed)[:MAX_KEPT_NAMESPACES]}
+    return [name for _, name in sorted(confirmed)]
 
 
 def _unknown(generation: str, etcd_cluster_id: int) -> str:

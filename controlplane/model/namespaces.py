@@ -88,6 +88,7 @@ class GatewayReport:
     capacity: GatewayCapacity
     memory_tier: MemoryTier | None
     unencrypted_paths: Annotated[tuple[_PathAddress, ...], Field(max_length=MAX_UNENCRYPTED_PATHS)]
+    has_tenants: bool
 
     @property
     def serials(self) -> set[str]:

@@ -9,6 +9,7 @@ from typing import Literal
 
 from controlplane.model.cards import RegistryEntry
 from controlplane.model.generations import GenerationTable
+from controlplane.model.namespace_names import name_fields
 from controlplane.model.nvme import CardPath
 from controlplane.model.slots import LAYOUT_VERSION, SlotPlan, fingerprint, match_slots, moved_slots
 
@@ -116,7 +117,7 @@ def _generation_events(before: GenerationTable, after: GenerationTable) -> list[
     if after.default != before.default:
         return [Event("Cluster generations replaced", fields={"namespaces": len(after.namespaces)})]
     return [
-        Event("Cluster namespace cleared", fields={"namespace": name, "generation": generation})
+        Event("Cluster namespace cleared", fields={**name_fields(name), "generation": generation})
         for name, generation in sorted(after.namespaces.items())
         if generation != before.of(name)
     ]

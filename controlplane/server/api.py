@@ -6,7 +6,7 @@ import asyncio
 import os
 import socket
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import asdict
 
 import grpc
@@ -16,6 +16,7 @@ from akv.v1 import cluster_pb2 as pb
 from controlplane.base.request_errors import Unavailable
 from controlplane.base.rpc import Call, Method, Service
 from controlplane.base.unix_sockets import unix_target
+from controlplane.gateway.dataplane import DataplaneError
 from controlplane.health.identify import CardIdentifier
 from controlplane.health.namespace_usage import NamespaceUsageReader
 from controlplane.server.components import Server
@@ -28,6 +29,7 @@ from controlplane.server.namespaces import clear_namespace, list_namespaces
 
 _MAX_CALLS = 32
 _CALL_SECONDS = 120.0
+_START_SECONDS = 30.0
 
 
 class _Handlers:
@@ -41,8 +43,8 @@ class _Handlers:
         )
         self.host = socket.gethostname()
 
-    async def get_traffic(self, _call: Call) -> cache_pb2.GetTrafficResponse:
-        traffic = await self._gateway.traffic()
+    async def get_traffic(self, call: Call) -> cache_pb2.GetTrafficResponse:
+        traffic = await self._gateway.traffic(with_tenants=call.request.with_tenants)
         if self._server.discovery:
             traffic.from_peers.CopyFrom(self._server.peer_reads.summary(traffic.cluster.total.read_bytes))
         return traffic
@@ -60,6 +62,9 @@ class _Handlers:
             raise Unavailable(
                 "nothing was cleared, because a later release wrote this server's files; run it"
             )
+        if not self._server.start_grace.expired:
+            with suppress(DataplaneError):  # The clear reports a dataplane that has failed to start.
+                await self._gateway.client.get_plan(_START_SECONDS)
         namespace = await clear_namespace(self._gateway, self._server.discovery, call.request.name)
         unmarked = dict(await self._server.clear_marker.update())
         for card in self._server.cards:

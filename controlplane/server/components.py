@@ -20,6 +20,7 @@ from controlplane.base.reserved_port import ReservedPort
 from controlplane.gateway.control import CardSource, ControlLoop, FixedCards, SourceFactory
 from controlplane.gateway.server_paths import ServerPaths
 from controlplane.health.identify import CardIdentifier
+from controlplane.health.namespace_usage import NamespaceUsageReader
 from controlplane.health.usage import read_usage
 from controlplane.health.wear import WearMonitor
 from controlplane.model.nvme import DEFAULT_DWPD, CardPath
@@ -33,6 +34,7 @@ from controlplane.server.drives.unused import ClearMarker, MarkDrives
 from controlplane.server.endpoint import Endpoint
 from controlplane.server.errors import ServerError
 from controlplane.server.gateway import Gateway
+from controlplane.server.health.tenant_space import TenantSpace
 from controlplane.server.log import configure_log
 from controlplane.server.modes import ClusterMember, Mode
 from controlplane.server.peers.discovery import Discovery
@@ -134,6 +136,7 @@ class Server:
         self.discovery = Discovery(self.mode.peers, self.cards, self.paths.work) if self.mode.peers else None
         self.peer_reads = PeerReads({card.serial for card in self.cards})
         self.wear = WearMonitor(self.paths.work)
+        self.tenant_space = TenantSpace()
         self.endpoint = Endpoint()
         self.gateway: Gateway | None = None
         self.reload_error: str | None = None
@@ -190,6 +193,13 @@ class Server:
         """Read each card's used capacity, eviction age and wear."""
         async with self._usage_lock:
             return await asyncio.gather(*map(self._card_usage, self.cards))
+
+    async def follow_tenant_space(self) -> None:
+        """Keep `tenant_space` up to date until cancelled."""
+        reader = NamespaceUsageReader(CardIdentifier(dhchap_secret_file=self.mode.secret_file))
+        await self.tenant_space.run(
+            reader, self.cards, lambda: bool(self.gateway and self.gateway.has_tenants)
+        )
 
     def listen_addresses(self, port: int) -> list[CardPath]:
         """Return the addresses for a card or for the peers' requests, or none if only this host connects."""

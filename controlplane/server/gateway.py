@@ -186,6 +186,10 @@ class Gateway:
         self._reporter.next_report()
 
     @property
+    def has_tenants(self) -> bool:
+        return self._reporter.tenants.has_tenants
+
+    @property
     def plan(self) -> GatewayPlan:
         """The control loop's latest plan, or a plan without cards if the loop has none."""
         plan = self.control.loop.plan if self.control.loop else None
@@ -231,15 +235,18 @@ class Gateway:
             self._reporter.update(status, self.plan)
             try:
                 self.reports.add(_NO_CERTIFICATE, self._reporter.next_report(), time.monotonic())
+                if (tenants := self._reporter.tenants.next_report()) is not None:
+                    self.reports.add_tenants(_NO_CERTIFICATE, tenants, time.monotonic())
             except RequestError as error:
                 log.warning("Gateway report refused", error=str(error))
             self._reporter.acknowledge()
+            self._reporter.tenants.acknowledge()
 
-    async def traffic(self) -> cache_pb2.GetTrafficResponse:
+    async def traffic(self, *, with_tenants: bool = False) -> cache_pb2.GetTrafficResponse:
         """Return the traffic until now. If the dataplane is slow, return the previous report with its age."""
         with suppress(TimeoutError):
             await asyncio.wait_for(self.report(), _REPORT_SECONDS)
-        return self.reports.traffic(time.monotonic())
+        return self.reports.traffic(time.monotonic(), with_tenants=with_tenants)
 
     async def collect_reports(self) -> None:
         """Call `report` at intervals until cancelled."""

@@ -6,7 +6,7 @@ See docs/internals/architecture.md#clears.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 import akv_client
@@ -20,18 +20,22 @@ from controlplane.base.threads import THREAD_LIMIT_REMEDY, thread_shortage
 from controlplane.gateway.config.namespace_secrets import load_namespace_secrets
 from controlplane.gateway.config.schema import GatewayConfig
 from controlplane.gateway.dataplane import DataplaneError
-from controlplane.model.namespace_names import check_namespace_name
+from controlplane.model.namespace_names import check_namespace_name, is_tenant, split_name
 from controlplane.server.gateway import Gateway
 from controlplane.server.peers.discovery import Discovery
 
 _CLEAR_SECONDS = 30.0
 _POLL_SECONDS = 0.5
+# Part of the gateway's refusal of a clear, for which the client has no separate error.
+_NO_RECORD_LEFT = "have a pending clear"
 
 
 async def list_namespaces(
     gateway: Gateway, discovery: Discovery | None, stored: Iterable[str] = ()
 ) -> dict[str, pb.CacheNamespace]:
     """Return the namespaces that have a client, had an engine, were cleared or are in `stored`, by name.
+
+    Tenants are listed in the same way, by their full names.
 
     Raises:
         Unavailable: The dataplane does not answer.
@@ -44,12 +48,10 @@ async def list_namespaces(
         raise Unavailable(f"the gateway does not answer ({error}); run akv status") from error
     namespaces = {namespace.name: namespace for namespace in cleared}
     in_use = {state.name: state.generation for state in status.namespace_states}
+    in_use |= status.tenant_generations
     for name, generation in in_use.items():
         namespaces.setdefault(name, pb.CacheNamespace(name=name, generation=generation))
-    for name in (*stored, *(use.namespace for use in status.model_uses)):
-        namespaces.setdefault(name, pb.CacheNamespace(name=name))
-    for use in status.model_uses:
-        namespaces[use.namespace].models.append(use)
+    add_entries(namespaces, [*stored, *(tenant.name for tenant in status.tenants)], status.model_uses)
     for name, namespace in namespaces.items():
         namespace.gateways = int(name in in_use)
         namespace.gateways_behind = 0
@@ -58,13 +60,34 @@ async def list_namespaces(
     return dict(sorted(namespaces.items()))
 
 
+def add_entries(
+    namespaces: dict[str, pb.CacheNamespace], names: Iterable[str], model_uses: Sequence[pb.ModelUse]
+) -> None:
+    """Add `names`, the namespaces' models, and the namespace of every tenant to `namespaces`."""
+    wanted = {*namespaces, *names, *(use.namespace for use in model_uses)}
+    wanted |= {split_name(name)[0] for name in wanted}
+    for name in wanted - namespaces.keys():
+        namespaces[name] = pb.CacheNamespace(name=name)
+    for use in model_uses:
+        namespaces[use.namespace].models.append(use)
+
+
+def no_room_text(name: str) -> str:
+    """Explain the refusal of a clear for which the gateway has no record left."""
+    fix = "stop the server and its peers, and run `akv namespace prune` on each, which empties their caches"
+    if is_tenant(name):
+        fix = f"clear the whole namespace instead, or {fix}"
+    kind = "tenants" if is_tenant(name) else "namespaces"
+    return f"nothing was cleared, because too many {kind} have a record of a clear; {fix}"
+
+
 async def clear_namespace(gateway: Gateway, discovery: Discovery | None, name: str) -> pb.CacheNamespace:
-    """Clear a namespace through a client connection, and return once the clear is durable.
+    """Clear a namespace or a tenant through a client connection, and return once the clear is durable.
 
     Raises:
         InvalidRequest: The name is invalid.
         NotFound: The gateway has secrets, but none for this name.
-        ResourceExhausted: The state directory cannot be written, so nothing was cleared.
+        ResourceExhausted: No record is left, or the state directory cannot be written. Nothing was cleared.
         Unavailable: The gateway or a peer did not confirm the clear.
     """
     try:
@@ -90,15 +113,18 @@ async def _wait_for_peers(gateway: Gateway, discovery: Discovery, name: str) -> 
     while behind := discovery.peers_behind(name, clear):
         if deadline.expired or not any(behind.values()):
             addresses = ", ".join(behind)
+            kind = "tenant" if is_tenant(name) else "namespace"
+            upgrade = ", and upgrade a peer whose release has no tenants" if is_tenant(name) else ""
             raise Unavailable(
-                f"the namespace is cleared here, but not yet on {addresses}; a peer serves the old blocks "
-                "until it reaches a server that has the clear, so run akv status there"
+                f"the {kind} is cleared here, but not yet on {addresses}; a peer serves the old blocks "
+                f"until it reaches a server that has the clear, so run akv status there{upgrade}"
             )
         await asyncio.sleep(_POLL_SECONDS)
 
 
 def _clear(config: GatewayConfig, name: str) -> None:
-    secret = _secret(config, name)
+    namespace, tenant = split_name(name)
+    secret = _secret(config, namespace)
     if shortage := thread_shortage():  # The client needs a thread.
         raise Unavailable(f"nothing was cleared: {shortage}; {THREAD_LIMIT_REMEDY}")
     try:
@@ -107,10 +133,15 @@ def _clear(config: GatewayConfig, name: str) -> None:
         raise ResourceExhausted(f"nothing was cleared, because {error_text(error)}") from error
     try:
         with akv_client.connect(
-            config.client_socket, namespace=name, secret=secret, arena_bytes=0, strict=True
+            config.client_socket, namespace=namespace, secret=secret, arena_bytes=0, strict=True
         ) as client:
-            client.clear_namespace(timeout=_CLEAR_SECONDS)
+            target = client.for_tenant(tenant) if tenant else client
+            target.clear_namespace(timeout=_CLEAR_SECONDS)
+    except ValueError as error:
+        raise InvalidRequest(str(error)) from None
     except akv_client.ClientError as error:
+        if _NO_RECORD_LEFT in str(error):
+            raise ResourceExhausted(no_room_text(name)) from error
         raise Unavailable(
             f"the gateway did not confirm the clear ({error}); see its log, and try again"
         ) from error

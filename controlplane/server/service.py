@@ -114,7 +114,7 @@ async def _serve_once(
         tasks = _start(stack, [server.clear_marker.run()] if options.mark_unused else [])
         tasks += _start(stack, (card.keep_running() for card in server.cards))
         tasks += _start(stack, [_forward_repeated_stops(server, signals.repeated_stop)])
-        tasks += _start(stack, [_run_gateway(server, signals.reload)])
+        tasks += _start(stack, [_run_gateway(server, signals.reload), server.follow_tenant_space()])
         if server.mode.serves_api and (gateway := server.gateway):
             tasks += _start(stack, [gateway.collect_reports(), server.wear.run(server.usage)])
             await stack.enter_async_context(serve_api(server, gateway))

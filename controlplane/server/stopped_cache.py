@@ -27,6 +27,7 @@ from controlplane.gateway.server_paths import (
     user_cache,
 )
 from controlplane.server.account import CARD_RECORDS, RESERVE_FILE, RUNTIME_FILES, state_errors
+from controlplane.server.automatic.client import mark_stopping
 from controlplane.server.automatic.protocol import STOP_SECONDS, has_engines
 from controlplane.server.confirmation import take_inventory
 from controlplane.server.drives.inspection import Contents
@@ -44,6 +45,10 @@ from dataplane.saved_generations import GenerationsFile
 # The files in `ServerPaths.work` that describe the cards, or the engines that have used them.
 _WORK_FILES = ("baseline.json", "engines.json", "namespace_names", PLAN_FILE, "wear.json")
 _POLL_SECONDS = 0.1
+
+
+class ServerRunningError(ServerError):
+    """Another process holds the lock of the server's directory."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,11 +151,14 @@ def _obstacle(path: Path, contents: Contents | None, *, is_device: bool) -> str 
 
 
 @contextmanager
-def lock_stopped(paths: ServerPaths) -> Iterator[None]:
+def lock_stopped(paths: ServerPaths, *, delays_start: bool = False) -> Iterator[None]:
     """Keep servers from starting in a directory. Wait for an automatic server whose engines have all exited.
 
+    With `delays_start`, an `akv serve` that starts meanwhile waits for the lock instead of failing.
+
     Raises:
-        ServerError: A server runs or starts there, or the directory is inaccessible.
+        ServerRunningError: A server runs or starts there.
+        ServerError: The directory is inaccessible.
     """
     if not os.path.exists(paths.server_lock):
         # No server has run here. Creating the lock would leave a file in a mistyped directory.
@@ -165,10 +173,12 @@ def lock_stopped(paths: ServerPaths) -> Iterator[None]:
             time.sleep(_POLL_SECONDS)  # The supervisor removes its socket just before it releases the lock.
             lock = try_lock(file)
     if lock is None:
-        raise ServerError(
+        raise ServerRunningError(
             f"a server is running or starting in {paths.state}; stop `akv serve`, or the engines of `akv run`"
         )
     try:
+        if delays_start:
+            mark_stopping(lock)
         refuse_other_host(paths.state)
         yield
     finally:

@@ -8,15 +8,17 @@ from akv_client.vllm.restore.record import Deferral
 from prometheus_client.parser import text_string_to_metric_families
 
 from akv.v1 import dataplane_pb2 as pb
+from akv.v1.cache_pb2 import TenantCounts
 from controlplane.gateway.metrics import STATS_HELP, ClusterStatus, GatewayStatus, render
 from controlplane.health.card_cli import ListedCard
 from controlplane.health.card_metrics import CardCollector, Reading
 from controlplane.model.alarms import change_alarm
 from controlplane.model.cards import RegistryEntry
 from controlplane.model.misses import MISS_REASONS
+from controlplane.model.namespace_names import full_name
 from controlplane.model.nvme import DriveWarning
 from controlplane.model.plan import fixed_plan
-from controlplane.model.token_sources import TOKEN_SOURCES
+from controlplane.model.token_sources import TENANT_COUNTERS, TOKEN_SOURCES
 from controlplane.server.health.metrics import render_metrics
 from controlplane.server.health.snapshot import CardState, Snapshot
 from dataplane._native import CARD_METRIC_HELP, COUNTER_NAMES
@@ -96,6 +98,7 @@ def _server_metrics() -> str:
         listing=CardCollector(Reading(cards=(listed,), error=None, read_at=0), failures=0),
         unavailable_drives={Path("drive"): "missing"},
         peer_read_bytes={"peer": 0},
+        tenant_bytes={full_name("default", "tenant"): 0},
     )
     return render_metrics(snapshot, [change_alarm("host", "token")], "healthy")
 
@@ -116,6 +119,7 @@ def _gateway_metrics() -> str:
         counters=dict.fromkeys([*totals, *COUNTER_NAMES], 0),
         gauge_names=sorted(totals - set(COUNTER_NAMES)),
         namespaces={"default": namespace},
+        tenants=[TenantCounts(name=full_name("default", "tenant"), counts=[0] * len(TENANT_COUNTERS))],
         latency=[pb.LatencyHistogram(counts=[0])],
     )
     cluster = ClusterStatus(

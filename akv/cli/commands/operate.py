@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import shlex
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -24,8 +25,18 @@ from clustercli.commands import namespaces
 from clustercli.commands import stats as stats_commands
 from clustercli.dashboard.state import DashboardState
 from clustercli.output import escape_controls
-from clustercli.session import READ_SECONDS, Output, Session, WatchEvery, WatchFlag, Yes, confirm
+from clustercli.session import (
+    READ_SECONDS,
+    WRITE_SECONDS,
+    Output,
+    Session,
+    WatchEvery,
+    WatchFlag,
+    Yes,
+    confirm,
+)
 from clustercli.target import ADMIN_SOCKET, Target
+from controlplane.base.backoff import Deadline
 from controlplane.base.threads import THREAD_LIMIT_REMEDY, thread_shortage
 from controlplane.gateway.server_paths import (
     DIRECTORY_VARIABLE,
@@ -37,6 +48,8 @@ from controlplane.gateway.server_paths import (
 )
 from controlplane.health.assessment import HEALTHY
 from controlplane.server.errors import ServerError
+
+_POLL_SECONDS = 0.2
 
 Directory = Annotated[Path | None, gateway_directory_option()]
 Timeout = Annotated[
@@ -81,8 +94,7 @@ def status(
 def _show_stopped(directory: Path | None, *, as_json: bool) -> None:
     from akv.cli.commands.stopped_status import print_stopped_status  # noqa: PLC0415 - slow import
 
-    named = directory or os.environ.get(DIRECTORY_VARIABLE)
-    print_stopped_status(Path(named) if named else None, as_json=as_json)
+    print_stopped_status(_named(directory), as_json=as_json)
 
 
 def dashboard(
@@ -106,24 +118,63 @@ def list_namespaces(
     timeout: Timeout = None,
     watch: WatchFlag = False,
     every: WatchEvery = 2.0,
+    all_tenants: namespaces.AllTenants = False,
 ) -> None:
-    """List the namespaces that have blocks or a client, or were cleared."""
-    with _session(context, directory, timeout, as_json=as_json):
-        namespaces.list_namespaces(context, watch, every)
+    """List the namespaces and tenants that have blocks or a client, or were cleared.
+
+    While the server is stopped, list those that it has served or cleared, without their sizes.
+    """
+
+    def list_stopped() -> None:
+        from akv.cli.commands import stopped_namespaces as stopped  # noqa: PLC0415 - slow import
+
+        if not watch and (paths := stopped.find_stopped(_named(directory))):
+            stopped.show_list(
+                _new_session(paths.api_socket, timeout, as_json), paths, all_tenants=all_tenants
+            )
+            raise typer.Exit
+
+    with _session(context, directory, timeout, as_json=as_json, if_not_running=list_stopped):
+        namespaces.list_namespaces(context, watch, every, all_tenants)
 
 
 @namespace.command("clear")
 def clear_namespace(
     context: typer.Context,
-    name: Annotated[str, typer.Argument(help="The namespace.")],
+    name: namespaces.Name,
+    tenant: namespaces.Tenant = None,
     directory: Directory = None,
     as_json: JsonFlag = False,
     timeout: Timeout = None,
 ) -> None:
-    """Make every block of a namespace unreachable."""
-    with _session(context, directory, timeout, as_json=as_json):
+    """Make every block of a namespace and its tenants unreachable, or those of one tenant.
+
+    The server may be stopped. Its peers then get the clear only at its next start, so the exit code is 1.
+    """
+
+    def clear_stopped(error: _NotRunningError) -> bool:
+        from akv.cli.commands import stopped_namespaces as stopped  # noqa: PLC0415 - slow import
+
+        if (paths := stopped.find_stopped(_named(directory))) is None:
+            raise error
+        return stopped.try_clear(_new_session(paths.api_socket, timeout, as_json), paths, target)
+
+    with _exit_on_call_error():
         require_utf8([name], {})
-        namespaces.clear(context, name)
+        target = namespaces.name_to_clear(name, tenant)
+        # A server that starts or stops holds its directory without answering, so wait for either outcome.
+        deadline = Deadline(timeout or WRITE_SECONDS)
+        while not deadline.expired:
+            try:
+                context.obj = _connect(directory, timeout, as_json=as_json)
+                namespaces.clear(context, name, tenant)
+            except _NotRunningError as error:
+                if clear_stopped(error):
+                    return
+                time.sleep(_POLL_SECONDS)
+            else:
+                return
+        raise CallError("the server is still starting or stopping; repeat the clear", EXIT_UNREACHABLE)
 
 
 @namespace.command("prune")
@@ -179,18 +230,37 @@ def _session(
     if_not_running: Callable[[], None] = lambda: None,
 ) -> Iterator[None]:
     """Set `context.obj` to the session that `clustercli` commands expect, and exit if a call fails."""
+    with _exit_on_call_error():
+        try:
+            context.obj = _connect(directory, timeout, as_json=as_json)
+            yield
+        except _NotRunningError:
+            if_not_running()
+            raise
+
+
+@contextmanager
+def _exit_on_call_error() -> Iterator[None]:
     try:
-        socket = _find_api_socket(directory)
-        _require_reachable(socket)
-        context.obj = _ServerSession(
-            Target(f"unix:{socket}"), Output.JSON if as_json else Output.TABLE, timeout
-        )
         yield
     except CallError as error:
-        if isinstance(error, _NotRunningError):
-            if_not_running()
         typer.echo(escape_controls(f"akv: {error}"), err=True)
         raise typer.Exit(error.exit_code) from None
+
+
+def _connect(directory: Path | None, timeout: float | None, *, as_json: bool) -> Session:
+    socket = _find_api_socket(directory)
+    _require_reachable(socket)
+    return _new_session(socket, timeout, as_json)
+
+
+def _new_session(socket: Path, timeout: float | None, as_json: bool) -> Session:
+    return _ServerSession(Target(f"unix:{socket}"), Output.JSON if as_json else Output.TABLE, timeout)
+
+
+def _named(directory: Path | None) -> Path | None:
+    named = directory or os.environ.get(DIRECTORY_VARIABLE)
+    return Path(named) if named else None
 
 
 def _find_api_socket(directory: Path | None) -> Path:

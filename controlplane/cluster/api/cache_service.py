@@ -64,6 +64,7 @@ class CacheServicer:
             },
             "GetTraffic": Method(READ_SECONDS, self._get_traffic),
             "ReportGateway": Method(READ_SECONDS, self._report_gateway),
+            "ReportTenants": Method(READ_SECONDS, self._report_tenants),
             "ForwardReport": Method(READ_SECONDS, self._forward_report),
             "SummarizeReports": Method(READ_SECONDS, self._summarize_reports),
         }
@@ -71,19 +72,29 @@ class CacheServicer:
 
     async def _get_traffic(self, call: Call) -> pb.GetTrafficResponse:
         require_cluster(self._local.membership)
-        return await self._reports.traffic(forwarded=call.request.forwarded)
+        return await self._reports.traffic(
+            forwarded=call.request.forwarded, with_tenants=call.request.with_tenants
+        )
 
     async def _report_gateway(self, call: Call) -> pb.ReportGatewayResponse:
         require_cluster(self._local.membership)
         await self._reports.submit(caller_name(call.context), call.request)
         return pb.ReportGatewayResponse()
 
+    async def _report_tenants(self, call: Call) -> pb.ReportTenantsResponse:
+        require_cluster(self._local.membership)
+        await self._reports.submit(caller_name(call.context), call.request)
+        return pb.ReportTenantsResponse()
+
     async def _forward_report(self, call: Call) -> pb.ForwardReportResponse:
-        self._reports.store(call.request.certificate, call.request.report)
+        request = call.request
+        report = request.tenants if request.HasField("tenants") else request.report
+        self._reports.store(request.certificate, report)
         return pb.ForwardReportResponse()
 
     async def _summarize_reports(self, call: Call) -> pb.SummarizeReportsResponse:
-        return pb.SummarizeReportsResponse(summary=self._reports.local_summary(call.request.cards_only))
+        summary = self._reports.local_summary(call.request.cards_only, with_tenants=call.request.with_tenants)
+        return pb.SummarizeReportsResponse(summary=summary)
 
     async def _snapshot(self) -> ClusterSnapshot:
         return await self._connection.snapshot(require_cluster(self._local.membership))

@@ -16,6 +16,7 @@ from controlplane.etcd.endpoints import CallFailed, await_rpc
 from controlplane.health.report_table import ReportTable
 
 T = TypeVar("T")
+_Report = pb.ReportGatewayRequest | pb.ReportTenantsRequest
 
 # Timeout of a call to the leader. It leaves time for etcd calls within the deadline of the original request.
 FORWARD_SECONDS = 2.0
@@ -43,7 +44,7 @@ class GatewayReports:
         self._term = 0
         self._table: ReportTable | None = None
 
-    async def submit(self, certificate: str, report: pb.ReportGatewayRequest) -> None:
+    async def submit(self, certificate: str, report: _Report) -> None:
         """Store a gateway's report on the leader, under the certificate name `certificate`.
 
         Raises:
@@ -52,15 +53,18 @@ class GatewayReports:
         if self._election().leads:
             self.store(certificate, report)
             return
-        request = pb.ForwardReportRequest(report=report, certificate=certificate)
+        if isinstance(report, pb.ReportTenantsRequest):
+            request = pb.ForwardReportRequest(tenants=report, certificate=certificate)
+        else:
+            request = pb.ForwardReportRequest(report=report, certificate=certificate)
         await self._call_leader(lambda stub: stub.ForwardReport(request, timeout=FORWARD_SECONDS))
 
-    async def summary(self, *, cards_only: bool = False) -> pb.ReportSummary:
+    async def summary(self, *, cards_only: bool = False, with_tenants: bool = False) -> pb.ReportSummary:
         """Return the leader's summary, or an empty summary marked incomplete if no leader is reachable."""
-        request = pb.SummarizeReportsRequest(cards_only=cards_only)
+        request = pb.SummarizeReportsRequest(cards_only=cards_only, with_tenants=with_tenants)
         try:
             if self._election().leads:
-                return self.local_summary(cards_only)
+                return self.local_summary(cards_only, with_tenants=with_tenants)
             response = await self._call_leader(
                 lambda stub: stub.SummarizeReports(request, timeout=FORWARD_SECONDS)
             )
@@ -68,36 +72,44 @@ class GatewayReports:
             return pb.ReportSummary(complete=False)
         return response.summary
 
-    async def traffic(self, *, forwarded: bool) -> pb.GetTrafficResponse:
+    async def traffic(self, *, forwarded: bool, with_tenants: bool = False) -> pb.GetTrafficResponse:
         """Return the leader's traffic statistics.
 
         Args:
             forwarded: Another host forwarded the request, so it must not be forwarded again.
+            with_tenants: Include the totals of the tenants.
 
         Raises:
             Unavailable: No leader is reachable, or a forwarded request arrived at a follower.
         """
         if forwarded or self._election().leads:
-            return self._current_table().traffic(self._clock(), self._election().revoked)
-        request = pb.GetTrafficRequest(forwarded=True)
+            return self._current_table().traffic(
+                self._clock(), self._election().revoked, with_tenants=with_tenants
+            )
+        request = pb.GetTrafficRequest(forwarded=True, with_tenants=with_tenants)
         return await self._call_leader(lambda stub: stub.GetTraffic(request, timeout=FORWARD_SECONDS))
 
-    def store(self, certificate: str, report: pb.ReportGatewayRequest) -> None:
+    def store(self, certificate: str, report: _Report) -> None:
         """Store a gateway's report on this host.
 
         Raises:
             Unavailable: This host is not the leader.
             RequestError: `ReportTable.add` refuses the report.
         """
-        self._current_table().add(certificate, report, self._clock())
+        if isinstance(report, pb.ReportTenantsRequest):
+            self._current_table().add_tenants(certificate, report, self._clock())
+        else:
+            self._current_table().add(certificate, report, self._clock())
 
-    def local_summary(self, cards_only: bool) -> pb.ReportSummary:
+    def local_summary(self, cards_only: bool, *, with_tenants: bool = False) -> pb.ReportSummary:
         """Sum up the reports on this host. `cards_only` omits the namespaces.
 
         Raises:
             Unavailable: This host is not the leader.
         """
-        return self._current_table().summary(self._clock(), self._election().revoked, cards_only=cards_only)
+        return self._current_table().summary(
+            self._clock(), self._election().revoked, cards_only=cards_only, with_tenants=with_tenants
+        )
 
     async def close(self) -> None:
         await self._leader.close()

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Callable, Mapping
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping
 from itertools import islice
 
 from akv.v1 import cache_pb2 as pb
@@ -21,13 +22,15 @@ from controlplane.etcd.errors import StoreError
 from controlplane.health.namespace_usage import NamespaceUsageReader
 from controlplane.model.cards import ClusterSnapshot
 from controlplane.model.generations import (
+    MAX_ADMIN_TENANT_RECORDS,
     MAX_NAMES_PER_WRITE,
     MAX_RECORDS_PER_CERTIFICATE,
     NamespaceRecord,
     generations_to_keep,
     next_generation,
+    with_kept_tenants,
 )
-from controlplane.model.namespace_names import check_namespace_name
+from controlplane.model.namespace_names import check_namespace_name, is_tenant, name_text, of_kind, split_name
 from controlplane.model.namespaces import REPORT_WARMUP_SECONDS
 
 _PRUNE_ATTEMPTS = 8
@@ -56,27 +59,39 @@ class NamespaceAdmin:
         self._verified_term = 0
 
     async def list_all(self) -> pb.ListNamespacesResponse:
-        """Return the namespaces that have blocks, a client, or a generation other than the default."""
-        snapshot, reports = await self._snapshot(), await self._reports.summary()
+        """Return the namespaces and tenants that have blocks, a client, or a generation of their own."""
+        snapshot, reports = await self._snapshot(), await self._reports.summary(with_tenants=True)
         table, records = snapshot.generations, {record.name: record for record in snapshot.namespaces}
         usage = await self._cards.read(
             {card.xdp_serial: (card.nqn, card.paths) for card in snapshot.enabled_cards}
         )
+        names = {*reports.namespaces, *reports.tenants, *table.namespaces, *usage.names}
+        names |= {split_name(name)[0] for name in names}
         response = usage.describe(
             _message(records.get(name) or NamespaceRecord(name, table.of(name)), reports)
-            for name in sorted({*reports.namespaces, *table.namespaces, *usage.names})
+            for name in sorted(names)
         )
         response.gateways_unknown = not reports.complete
         return response
 
     async def clear(self, name: str) -> pb.ClearNamespaceResponse:
-        """Clear a namespace on behalf of an administrator. The quota of `record_clears` does not apply."""
+        """Clear a namespace or a tenant on behalf of an administrator.
+
+        Raises:
+            ResourceExhausted: The administrators have used up their quota of tenants' records.
+        """
         name = _checked(name)
-        replaced = (await self._snapshot()).generations.of(name)
+        snapshot = await self._snapshot()
+        if is_tenant(name) and not _within_quota([name], snapshot, "", MAX_ADMIN_TENANT_RECORDS):
+            raise ResourceExhausted(
+                f"nothing was cleared, because {MAX_ADMIN_TENANT_RECORDS:,} tenants have a record of a "
+                "clear; run clustercli namespace prune, and try again"
+            )
+        replaced = snapshot.generations.of(name)
         record = NamespaceRecord(name, cache_records.random_generation(replaced), time.time())
-        reports = await self._reports.summary()
+        reports = await self._reports.summary(with_tenants=is_tenant(name))
         await cache_records.write_clear(self._connection.request_client, record)
-        self._events.record("namespace", name, "was cleared by an administrator")
+        self._events.record("namespace", name_text(name), "was cleared by an administrator")
         return pb.ClearNamespaceResponse(namespace=_message(record, reports))
 
     async def record_clears(self, certificate: str, nonces: Mapping[str, str]) -> pb.RecordClearsResponse:
@@ -94,12 +109,11 @@ class NamespaceAdmin:
             raise InvalidRequest(f"clears: expected 1 to {MAX_NAMES_PER_WRITE} nonces of 32 hex digits")
         snapshot = await self._snapshot()
         table, owners = snapshot.generations, {record.name: record.owner for record in snapshot.namespaces}
-        quota_left = max(0, MAX_RECORDS_PER_CERTIFICATE - list(owners.values()).count(certificate))
-        new_names = [name for name in nonces if name not in owners]
-        names = new_names[:quota_left] + [name for name in nonces if name in owners]
+        names = _within_quota(nonces, snapshot, certificate, MAX_RECORDS_PER_CERTIFICATE)
         if not names:
+            kind = "tenants" if all(map(is_tenant, nonces)) else "namespaces"
             raise ResourceExhausted(
-                f"certificate {certificate} has cleared {MAX_RECORDS_PER_CERTIFICATE} different namespaces: "
+                f"certificate {certificate} has cleared {MAX_RECORDS_PER_CERTIFICATE} different {kind}: "
                 "run clustercli namespace prune"
             )
         records = [
@@ -116,12 +130,12 @@ class NamespaceAdmin:
         )
         for name in names:
             if self._limiter.admit(certificate) is not None:
-                self._events.record("namespace", name, f"was cleared by a client of {certificate}")
+                self._events.record("namespace", name_text(name), f"was cleared by a client of {certificate}")
         return pb.RecordClearsResponse(recorded=names, revision=revision)
 
     async def prune(self) -> pb.PruneNamespacesResponse:
-        """Delete all namespace records. Only the namespaces that have clients keep their cached blocks."""
-        reports = await self._reports.summary()
+        """Delete all records of clears. Only the namespaces and tenants in use keep their cached blocks."""
+        reports = await self._reports.summary(with_tenants=True)
         if not reports.complete:
             raise Unavailable("the leader has not heard from all gateways yet; try again in 20 s")
         return await self._prune(reports, "were pruned by an administrator")
@@ -140,7 +154,7 @@ class NamespaceAdmin:
             return
         try:
             if not (await self._snapshot()).generations_verified:
-                reports = self._reports.local_summary(cards_only=False)
+                reports = self._reports.local_summary(cards_only=False, with_tenants=True)
                 await self._prune(reports, "were pruned after a restore or recovery")
             self._verified_term = leadership.term
         except (RequestError, StoreError) as error:
@@ -149,29 +163,52 @@ class NamespaceAdmin:
 
     async def _prune(self, reports: pb.ReportSummary, event: str) -> pb.PruneNamespacesResponse:
         reported = {name: dict(summary.gateways) for name, summary in reports.namespaces.items()}
+        tenants = {name: dict(summary.gateways) for name, summary in reports.tenants.items()}
         async for attempt in Attempts(_PRUNE_ATTEMPTS):
             snapshot = await self._snapshot()
             known = self._connection.verified_generations or snapshot.generations
-            kept = generations_to_keep(snapshot.generations, reported, known, snapshot.etcd_cluster_id)
+            table = snapshot.generations
+            kept = generations_to_keep(table, reported, known, snapshot.etcd_cluster_id)
+            kept = with_kept_tenants(kept, table, tenants, known, snapshot.etcd_cluster_id)
             if attempt >= _PRUNE_ATTEMPTS // 2:
                 # After repeated conflicts, keep at most MAX_NAMES_PER_WRITE namespaces. The transaction then
                 # checks only their keys instead of the whole prefix, so clears of other namespaces no longer
                 # conflict with the prune.
                 kept = dict(islice(kept.items(), MAX_NAMES_PER_WRITE))
             if await cache_records.prune_generations(self._connection.request_client, snapshot, kept):
-                self._events.record("namespace", "generations", f"{event}; {len(kept)} namespaces were kept")
-                return pb.PruneNamespacesResponse(freed=len(snapshot.namespaces), kept=len(kept))
+                namespaces = len(of_kind(kept, tenants=False))
+                self._events.record("namespace", "generations", f"{event}; {namespaces} namespaces were kept")
+                return pb.PruneNamespacesResponse(
+                    freed=len(snapshot.namespaces), kept=namespaces, kept_tenants=len(kept) - namespaces
+                )
         raise Unavailable("a gateway keeps clearing namespaces; find it in the audit log, and try again")
 
     async def _snapshot(self) -> ClusterSnapshot:
         return await self._connection.snapshot(require_cluster(self._local.membership))
 
 
+def _within_quota(names: Iterable[str], snapshot: ClusterSnapshot, owner: str, quota: int) -> list[str]:
+    """Return the names that have a record or fit into the quota, which tenants and namespaces each have."""
+    recorded = {record.name for record in snapshot.namespaces}
+    used = Counter(is_tenant(record.name) for record in snapshot.namespaces if record.owner == owner)
+    allowed = []
+    for name in names:
+        if name not in recorded:
+            used[is_tenant(name)] += 1
+        if name in recorded or used[is_tenant(name)] <= quota:
+            allowed.append(name)
+    return allowed
+
+
 def _message(record: NamespaceRecord, reports: pb.ReportSummary) -> pb.CacheNamespace:
     namespace = pb.CacheNamespace(name=record.name, generation=record.generation, cleared=record.cleared)
-    namespace.models.extend(use for use in reports.model_uses if use.namespace == record.name)
-    if reports.complete:
-        gateways = reports.namespaces[record.name].gateways
+    if is_tenant(record.name):
+        users = reports.tenants if reports.tenants_complete else None
+    else:
+        users = reports.namespaces if reports.complete else None
+        namespace.models.extend(use for use in reports.model_uses if use.namespace == record.name)
+    if users is not None:
+        gateways = users[record.name].gateways
         namespace.gateways = sum(gateways.values())
         namespace.gateways_behind = namespace.gateways - gateways.get(record.generation, 0)
     return namespace

@@ -17,6 +17,7 @@ from controlplane.base.logging import LogRateLimiter, get_logger
 from controlplane.cluster.gateway.members import MembersError, MemberSource
 from controlplane.gateway.dataplane import DataplaneClient, DataplaneError
 from controlplane.model.generations import MAX_NAMES_PER_WRITE
+from controlplane.model.namespace_names import is_tenant, name_text
 
 log = get_logger("clears")
 
@@ -50,7 +51,8 @@ async def relay_clears(dataplane: DataplaneClient, hosts: MemberSource) -> None:
             response = await hosts.call_current(partial(_record, nonces))
         except MembersError as error:
             if limiter.admit(None) is not None:
-                log.warning("Clear not recorded", error=str(error), namespaces=sorted(nonces)[:10])
+                names = [name_text(name) for name in sorted(nonces)[:10]]
+                log.warning("Clear not recorded", error=str(error), namespaces=names)
             request = dataplane_pb2.SyncClearsRequest(wait_seconds=backoff.next())
         else:
             recorded = {name: nonces[name] for name in nonces.keys() & response.recorded}
@@ -63,5 +65,9 @@ async def _record(nonces: dict[str, str], channel: grpc.aio.Channel) -> cache_pb
     stub: cache_pb2_grpc.CacheServiceAsyncStub = cache_pb2_grpc.CacheServiceStub(channel)
     # Choose the batch at random, so that clears which the cluster keeps refusing for exceeding the quota
     # cannot starve the remaining clears.
-    clears = dict(random.sample(list(nonces.items()), min(len(nonces), MAX_NAMES_PER_WRITE)))
+    shuffled = random.sample(list(nonces), len(nonces))
+    # Half of each batch is reserved for namespaces, whose clears must not wait for thousands of tenants.
+    reserved = [name for name in shuffled if not is_tenant(name)][: MAX_NAMES_PER_WRITE // 2]
+    batch = list(dict.fromkeys(reserved + shuffled))[:MAX_NAMES_PER_WRITE]
+    clears = {name: nonces[name] for name in batch}
     return await stub.RecordClears(cache_pb2.RecordClearsRequest(clears=clears), timeout=CALL_SECONDS)

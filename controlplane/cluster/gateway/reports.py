@@ -7,12 +7,13 @@ from functools import partial
 
 import grpc
 
-from akv.v1 import cache_pb2_grpc
+from akv.v1 import cache_pb2, cache_pb2_grpc
 from controlplane.base.backoff import Backoff
 from controlplane.base.logging import get_logger
 from controlplane.base.tasks import take_event
 from controlplane.cluster.gateway.members import MembersError, MemberSource
 from controlplane.gateway.reporter import GatewayReporter
+from controlplane.gateway.tenant_reporter import TenantReporter
 from controlplane.model.namespaces import REPORT_SECONDS
 from controlplane.model.versions import MAX_REFUSAL_CHARS
 
@@ -23,6 +24,7 @@ MIN_INTERVAL_SECONDS = 0.5
 # The retry delay must be well below REPORT_WARMUP_SECONDS, the time within which a new leader expects a
 # report from every gateway.
 MAX_RETRY_SECONDS = 3.0
+_TENANTS_INTERVAL_SECONDS = 2.0
 
 
 async def send_reports(reporter: GatewayReporter, hosts: MemberSource) -> None:
@@ -54,3 +56,31 @@ async def _send(reporter: GatewayReporter, refusal: str | None, channel: grpc.ai
         report.refusals.append(refusal[:MAX_REFUSAL_CHARS])
     await stub.ReportGateway(report, timeout=CALL_SECONDS)
     reporter.acknowledge()
+
+
+async def send_tenant_reports(reporter: TenantReporter, hosts: MemberSource) -> None:
+    """Send the reports of tenants until cancelled. A gateway without tenants sends none."""
+    failing = False
+    while True:
+        await take_event(reporter.changed, 0 if failing else REPORT_SECONDS - _TENANTS_INTERVAL_SECONDS)
+        report = reporter.next_report()
+        try:
+            problem = await hosts.call_current(partial(_send_tenants, report)) if report else None
+        except MembersError as error:
+            problem = str(error)
+        if problem is None:
+            reporter.acknowledge()
+        elif not failing:
+            log.warning("Report of tenants failed", error=problem)
+        failing = problem is not None
+        await asyncio.sleep(MAX_RETRY_SECONDS if failing else _TENANTS_INTERVAL_SECONDS)
+
+
+async def _send_tenants(report: cache_pb2.ReportTenantsRequest, channel: grpc.aio.Channel) -> str | None:
+    """Return the error instead of raising it, because a refusal is no reason to prefer another host."""
+    stub: cache_pb2_grpc.CacheServiceAsyncStub = cache_pb2_grpc.CacheServiceStub(channel)
+    try:
+        await stub.ReportTenants(report, timeout=CALL_SECONDS)
+    except grpc.aio.AioRpcError as error:
+        return f"{error.code().name.lower()}: {error.details()}"
+    return None

@@ -13,7 +13,7 @@ from controlplane.cluster.gateway.clears import relay_clears
 from controlplane.cluster.gateway.cluster_secret import ClusterSecret
 from controlplane.cluster.gateway.members import MAX_MEMBERS, MemberSource
 from controlplane.cluster.gateway.reader import ClusterReader
-from controlplane.cluster.gateway.reports import send_reports
+from controlplane.cluster.gateway.reports import send_reports, send_tenant_reports
 from controlplane.cluster.kubernetes.api import KubernetesApi
 from controlplane.etcd.snapshot import SnapshotPoller
 from controlplane.gateway.config.schema import GatewayConfig
@@ -116,6 +116,7 @@ class EtcdCards(CardSource):
             self._poll(reader),
             reader.run_member_refresh(config.cluster_poll_ms / 1000),
             send_reports(self._reporter, hosts),
+            send_tenant_reports(self._reporter.tenants, hosts),
             relay_clears(self._loop.dataplane, hosts),
         ]
         if files is not None and not config.cluster_secret:

@@ -58,6 +58,7 @@ _METHODS: dict[str, frozenset[Role]] = {
     f"{_CLUSTER}GetCluster": _READERS,
     JOIN: _HOSTS,
     f"{_CACHE}ReportGateway": frozenset({Role.GATEWAY}),
+    f"{_CACHE}ReportTenants": frozenset({Role.GATEWAY}),
     f"{_CACHE}RecordClears": frozenset({Role.GATEWAY}),
     f"{_CACHE}ForwardReport": _HOSTS,
     f"{_CACHE}SummarizeReports": _HOSTS,
@@ -82,6 +83,7 @@ _STATUS_RATE = 5.0
 _RATES = {
     f"{_CLUSTER}GetMembers": 1000.0,
     f"{_CACHE}ReportGateway": 1000.0,
+    f"{_CACHE}ReportTenants": 500.0,
     f"{_CLUSTER}GetCluster": _STATUS_RATE,
     f"{_OPERATOR}ListCards": _STATUS_RATE,
     f"{_OPERATOR}ShowPlan": _STATUS_RATE,
@@ -100,6 +102,7 @@ _NOT_AUDITED = frozenset(
         f"{_CACHE}GetHostDrain",
         f"{_CACHE}GetTraffic",
         f"{_CACHE}ReportGateway",
+        f"{_CACHE}ReportTenants",
         f"{_CACHE}ForwardReport",
         f"{_CACHE}SummarizeReports",
         _EXCHANGE_EPOCH,

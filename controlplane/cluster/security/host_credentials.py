@@ -14,7 +14,7 @@ from datetime import datetime
 import grpc
 
 from controlplane.base.addresses import AddressError
-from controlplane.base.channels import DIRECT_OPTIONS
+from controlplane.base.channels import DIRECT_OPTIONS, LARGE_RESPONSES
 from controlplane.base.files import ForeignDataError, check_files, claim_files
 from controlplane.base.logging import ChangeDetector, get_logger
 from controlplane.base.request_errors import RequestError
@@ -42,7 +42,7 @@ NO_CERTIFICATE = (
     "this host has no certificate yet: run clustercli create_cluster on the first host, and clustercli "
     "add_node -n HOST --token TOKEN on the others"
 )
-_CHANNEL_OPTIONS = (*DIRECT_OPTIONS, ("grpc.enable_retries", 0))
+_CHANNEL_OPTIONS = (*DIRECT_OPTIONS, LARGE_RESPONSES, ("grpc.enable_retries", 0))
 
 log = get_logger("trust")
 

@@ -22,6 +22,7 @@ from controlplane.model.alarms import (
 from controlplane.model.card_check import CardCheck
 from controlplane.model.cards import CardRecord, ClusterSnapshot, Health
 from controlplane.model.generations import MAX_RECORDS_PER_CERTIFICATE
+from controlplane.model.namespace_names import is_tenant
 from controlplane.model.nvme import MAX_CARD_LIMIT
 from controlplane.model.observations import ActiveRecord, SnapshotIndex
 from controlplane.model.slots import plan_slots
@@ -180,14 +181,21 @@ def quota_alarms(names: Iterable[str]) -> Iterator[Alarm]:
 
 
 def namespace_alarms(snapshot: ClusterSnapshot) -> Iterator[Alarm]:
-    """Yield an alarm for each certificate that has used up its quota of cleared namespaces."""
-    for owner, count in Counter(record.owner for record in snapshot.namespaces).items():
+    """Yield an alarm for each certificate that has used up its quota of cleared namespaces or tenants."""
+    counts = Counter(
+        (record.owner, "tenants" if is_tenant(record.name) else "namespaces")
+        for record in snapshot.namespaces
+    )
+    full: dict[str, list[str]] = {}
+    for (owner, kind), count in sorted(counts.items()):
         if owner and count >= MAX_RECORDS_PER_CERTIFICATE:
-            text = (
-                f"gateways with this certificate have cleared {count} namespaces; a clear of any further "
-                "namespace takes effect only on the gateway that receives the clear"
-            )
-            yield Alarm("warning", ClusterAlarm.CLEAR_QUOTA, owner, text, "run clustercli namespace prune")
+            full.setdefault(owner, []).append(f"{count} {kind}")
+    for owner, amounts in full.items():
+        text = (
+            f"gateways with this certificate have cleared {' and '.join(amounts)}; a clear of any further "
+            "one takes effect only on the gateway that receives the clear"
+        )
+        yield Alarm("warning", ClusterAlarm.CLEAR_QUOTA, owner, text, "run clustercli namespace prune")
 
 
 def certificate_alarms(names: Iterable[NameRecord], now: float) -> Iterator[Alarm]:

@@ -7,7 +7,7 @@ from pathlib import Path
 from controlplane.base.config.errors import ConfigError
 from controlplane.base.config.strict_yaml import YamlError, load_mapping
 from controlplane.base.files import permission_problem
-from controlplane.model.namespace_names import MAX_NAME_BYTES, is_namespace_name
+from controlplane.model.namespace_names import MAX_NAME_BYTES, is_namespace_name, is_tenant
 
 SECRET_BYTES = 32
 
@@ -40,6 +40,8 @@ def _problem(name: str, value: object) -> str | None:
     """Describe an invalid entry without revealing its value, or return None."""
     if not is_namespace_name(name):
         return f"{name[:40]!r}: a namespace has 1 to {MAX_NAME_BYTES} bytes; shorten it"
+    if is_tenant(name):
+        return f"{name[:40]!r}: remove the control character; a tenant uses the secret of its namespace"
     remedy = (
         f"write {2 * SECRET_BYTES} hexadecimal digits in quotes, e.g. from `openssl rand -hex {SECRET_BYTES}`"
     )

@@ -28,7 +28,7 @@ from controlplane.base.config.settings import Section
 from controlplane.base.logging import LogFormat, LogLevel
 from controlplane.base.units import parse_bytes
 from controlplane.gateway.throughput import MAX_DEFAULT_WORKERS, workers_for_links, workers_for_memory
-from controlplane.model.namespace_names import check_namespace_name
+from controlplane.model.namespace_names import check_own_name
 from controlplane.model.nvme import MAX_CARD_LIMIT, Nqn, Serial, is_uuid
 from controlplane.security.cluster_client import ClusterClientSettings
 
@@ -389,7 +389,7 @@ class GatewayConfig(ClusterClientSettings):
         default="/run/akv",
         description="Directory for the last plan, the pinned cluster UUID and the NVMe host identifier.",
     )
-    namespaces: dict[Annotated[str, AfterValidator(check_namespace_name)], NamespaceSettings] = Field(
+    namespaces: dict[Annotated[str, AfterValidator(check_own_name)], NamespaceSettings] = Field(
         default={}, description="Encryption and write rate limits, by namespace."
     )
     namespace_secrets: AbsolutePath | None = Field(

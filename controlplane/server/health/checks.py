@@ -5,6 +5,7 @@ from __future__ import annotations
 import grp
 import stat
 import time
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -17,13 +18,14 @@ from controlplane.gateway.throughput import DRIVE_RATE
 from controlplane.health.findings import Finding, failed, ok, warning
 from controlplane.health.gateway_checks import check_gateway_speed
 from controlplane.model.alarm_names import CardAlarm
+from controlplane.model.namespace_names import is_tenant
 from controlplane.server.components import Server
 from controlplane.server.gateway import Gateway
 from controlplane.server.health.alarms import LOG_REMEDY, list_alarms
 from controlplane.server.health.encryption import check_encryption
 from controlplane.server.health.local_io import check_local_reads, check_local_writes, worker_rate
 from controlplane.server.health.snapshot import Snapshot
-from controlplane.server.peers.clears import COMMON_CLEARS
+from controlplane.server.peers.clears import common_limit
 from controlplane.server.peers.joining import PRUNE_ADVICE
 
 # A check warns if a card's index has too few entries to fill the drives with blocks of this size. Engines
@@ -98,8 +100,13 @@ def _check_clears(server: Server) -> Iterator[Finding]:
     if (given_up := server.clears.given_up) is not None:
         yield warning("clears-given-up", f"at its start, {given_up.text}", given_up.remedy)
     table = server.discovery.clears if server.discovery else None
-    if table is not None and len(table.clears) >= COMMON_CLEARS:
-        text = f"{len(table.clears):,} namespaces are cleared, so further clears reach the peers more slowly"
+    full = [
+        f"{count:,} {'tenants' if tenants else 'namespaces'}"
+        for tenants, count in Counter(map(is_tenant, table.clears if table else ())).items()
+        if count >= common_limit(tenants=tenants)
+    ]
+    if full:
+        text = f"{' and '.join(full)} are cleared, so further clears reach the peers more slowly"
         yield warning("clears-full", text, PRUNE_ADVICE)
 
 

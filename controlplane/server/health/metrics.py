@@ -9,6 +9,7 @@ from prometheus_client import generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
 from controlplane.gateway.metrics import render
+from controlplane.gateway.tenant_metrics import render_tenant_bytes
 from controlplane.model.alarms import Alarm
 from controlplane.server.health.snapshot import CardState, Snapshot
 
@@ -24,6 +25,7 @@ _CARD_METRICS: dict[str, tuple[type[GaugeMetricFamily | CounterMetricFamily], st
 def render_metrics(snapshot: Snapshot, alarms: Sequence[Alarm], health: str) -> str:
     """Return the metrics of the server and its gateway. Unknown values are omitted."""
     own = generate_latest(_Collector(snapshot, alarms, health)).decode()
+    own += render_tenant_bytes(snapshot.tenant_bytes)
     if snapshot.gateway is None or snapshot.gateway.metrics is None:
         return own
     return own + render(snapshot.gateway.metrics)

@@ -71,6 +71,7 @@ async def observe(server: Server) -> Snapshot:
         sharing,
         server.peer_reads.by_host(),
         starting,
+        tenant_bytes=server.tenant_space.used,
     )
 
 

@@ -78,6 +78,7 @@ class Snapshot:
         sharing: None unless the server runs with `--peers`.
         peer_read_bytes: The bytes that clients have read from current and former peers, by host name.
         starting: While the server or its gateway starts, the serials and processes that have not failed.
+        tenant_bytes: The space of each tenant on the server's own cards, by full name.
     """
 
     host: str
@@ -89,6 +90,7 @@ class Snapshot:
     sharing: SharingState | None = None
     peer_read_bytes: Mapping[str, int] = field(default_factory=dict)
     starting: Sequence[str] = ()
+    tenant_bytes: Mapping[str, int] = field(default_factory=dict)
 
     @property
     def connections(self) -> Sequence[dataplane_pb2.CardStatus]:

@@ -22,17 +22,17 @@ from controlplane.base.logging import get_logger
 from controlplane.base.tasks import cancel_and_wait, take_event, until_first
 from controlplane.base.version import package_version
 from controlplane.gateway.dataplane import DataplaneError
-from controlplane.model.namespace_names import Clear, ClearTable
+from controlplane.model.namespace_names import Clear, ClearTable, is_tenant
 from controlplane.server.card import Card
 from controlplane.server.errors import ServerError
 from controlplane.server.gateway import Gateway
 from controlplane.server.peers.callers import UnlistedCallers
 from controlplane.server.peers.clears import (
+    Digests,
     Selection,
-    clears_digest,
-    own_clears,
-    relayed_clears,
+    clears_for,
     select_clears,
+    with_omitted_clears,
 )
 from controlplane.server.peers.listeners import Listeners
 from controlplane.server.peers.messages import MAX_ADDRESSES, Answer, Failure, Inquiry, PeerCard
@@ -98,7 +98,7 @@ class Discovery:
         self._instance = secrets.token_hex(16)
         self._addresses = _interface_addresses()
         self._asked: set[str] = set()
-        self._clears_digest = ""
+        self._digests = Digests()
         try:
             self._answer_at(_OWN_NAME_ADDRESS)
         except ValidationError as error:
@@ -121,7 +121,8 @@ class Discovery:
         behind |= dict.fromkeys(self.names.members.keys() - self._asked, True)
         for peer in self.peers:
             if peer.answer is None or clear.replaces(peer.answer.clear_of(name)):
-                behind[peer.address] = peer.failure is None
+                ignores_clear = is_tenant(name) and peer.answer and peer.answer.tenant_clears_digest is None
+                behind[peer.address] = peer.failure is None and not ignores_clear
         return behind
 
     async def merge_clears(self, gateway: Gateway, offered: dict[str, Clear]) -> ClearTable:
@@ -131,7 +132,7 @@ class Discovery:
             DataplaneError: The dataplane does not answer.
         """
         self.clears = await gateway.client.merge_clears(offered)
-        self._clears_digest = clears_digest(self.clears)
+        self._digests = Digests.of(self.clears)
         return self.clears
 
     async def _poll(self, gateway: Gateway) -> None:
@@ -150,12 +151,12 @@ class Discovery:
 
     async def _ask_peers(self, gateway: Gateway) -> None:
         known = (await self.merge_clears(gateway, {})).clears
-        digest = self._clears_digest
+        digests = self._digests
         self._addresses = _interface_addresses()
         members = self.names.members
         await self.listeners.follow(members)
         addresses = dict.fromkeys([*members, *(peer.address for peer in self.peers)])
-        requests = {address: asyncio.create_task(self._ask(address, known, digest)) for address in addresses}
+        requests = {address: asyncio.create_task(self._ask(address, known, digests)) for address in addresses}
         try:
             if requests:
                 await asyncio.wait(requests.values(), timeout=_EARLY_ADOPTION_SECONDS)
@@ -190,26 +191,25 @@ class Discovery:
         selection = select_clears(
             self.clears.clears if self.clears else {},
             {address: outcome for address, outcome in outcomes.items() if isinstance(outcome, Answer)},
-            in_use=[namespace.name for namespace in status.namespace_states],
+            in_use=[*(namespace.name for namespace in status.namespace_states), *status.tenant_generations],
             now=time.time(),
         )
         await self.merge_clears(gateway, selection.adopted)
         self.has_asked = True
         return selection
 
-    async def _ask(self, address: str, known: Mapping[str, Clear], digest: str) -> Answer | Failure:
+    async def _ask(self, address: str, known: Mapping[str, Clear], digests: Digests) -> Answer | Failure:
         """Ask one server. An answer omits clears that equal `known`, so the result then has `known`."""
         inquiry = Inquiry(
             nonce=secrets.token_hex(16),
             address=address,
             instance=self._instance,
             host=socket.gethostname(),
-            clears_digest=digest,
+            clears_digest=digests.namespaces,
+            tenant_clears_digest=digests.tenants,
         )
         outcome = await ask(inquiry, self._secret)
-        if isinstance(outcome, Answer) and outcome.clears_digest == digest:
-            return outcome.model_copy(update={"clears": {}, "relayed_clears": known})
-        return outcome
+        return with_omitted_clears(outcome, known, digests) if isinstance(outcome, Answer) else outcome
 
     def _without_self(self, outcomes: Mapping[str, Answer | Failure]) -> dict[str, Answer | Failure]:
         # With --card-address, this server does not answer at its other addresses.
@@ -229,9 +229,7 @@ class Discovery:
         now = time.monotonic()
         self.unlisted.record(caller, inquiry, {self._instance, *instances, *self.names.members}, now)
         changes: dict[str, object] = {"lists_caller": caller not in self.unlisted.hosts(now)}
-        if inquiry.clears_digest != self._clears_digest:
-            changes["clears"] = own_clears(self.clears)
-            changes["relayed_clears"] = relayed_clears(self.clears)
+        changes |= clears_for(inquiry, self.clears, self._digests)
         return self._answer_at(inquiry.address).model_copy(update=changes)
 
     def _answer_at(self, address: str) -> Answer:
@@ -246,7 +244,8 @@ class Discovery:
             host=socket.gethostname(),
             addresses=self._addresses,
             cards=tuple(cards),
-            clears_digest=self._clears_digest,
+            clears_digest=self._digests.namespaces,
+            tenant_clears_digest=self._digests.tenants,
         )
 
 

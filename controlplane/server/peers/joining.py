@@ -15,6 +15,7 @@ from pathlib import Path
 
 from controlplane.base.files import write_atomically
 from controlplane.base.logging import get_logger
+from controlplane.model.namespace_names import name_text
 from controlplane.server.peers.discovery import ADDRESSES_FILE, MET_PEERS_FILE, PeerSettings
 from dataplane.saved_generations import GenerationsFile, PeerGroup, SavedGenerations
 
@@ -65,7 +66,7 @@ class GivenUpClears:
 
     @property
     def _names(self) -> str:
-        names = ", ".join(self.namespaces[:_MAX_NAMED])
+        names = ", ".join(map(name_text, self.namespaces[:_MAX_NAMED]))
         if len(self.namespaces) > _MAX_NAMED:
             names += f" and {len(self.namespaces) - _MAX_NAMED} more"
         return names

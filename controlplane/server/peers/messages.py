@@ -20,8 +20,9 @@ from controlplane.model.nvme import MAX_CARD_LIMIT, CardPath, Nqn, Serial
 
 # Each address costs one connection per round of requests.
 MAX_ADDRESSES = 512
-# The 8,192 clears that a server may adopt, and the 4,096 that the gateway accepts from clients.
-MAX_CLEARS = 12_288
+# The clears that a server may adopt and those that the gateway accepts from clients: 8,192 and 4,096 of
+# namespaces, and 12,288 and 8,192 of tenants.
+MAX_CLEARS = 32_768
 # Each path costs a queue in every worker of the gateway.
 MAX_SERVER_PATHS = 2 * MAX_CARD_LIMIT
 _MAX_TEXT = 64
@@ -62,7 +63,9 @@ class Inquiry(BaseModel, frozen=True):
         address: The IP address to which the request was sent.
         instance: The caller's `Answer.instance`.
         host: The caller's `Answer.host`.
-        clears_digest: A hash of the clears that the caller already has.
+        clears_digest: A hash of the namespaces' clears that the caller already has.
+        tenant_clears_digest: The same for tenants. None from a release without tenants, which must not get
+            their clears, because it would count them against its limits for namespaces.
     """
 
     nonce: str
@@ -70,6 +73,7 @@ class Inquiry(BaseModel, frozen=True):
     instance: _Text
     host: _Text
     clears_digest: str
+    tenant_clears_digest: str | None = None
 
 
 class PeerCard(BaseModel, frozen=True):
@@ -94,10 +98,11 @@ class Answer(Versioned, frozen=True, allow_inf_nan=False):
         addresses: The IP addresses of the machine's interfaces, at not all of which the server may listen.
         cards: All of the server's cards. Each gateway finds out by itself whether a card works.
         lists_caller: False if the caller is missing from the server's `--peers`.
-        clears_digest: A hash of the server's clears.
-        clears: The latest clear of each namespace that was cleared on the server. Empty if the caller has the
-            same clears.
-        relayed_clears: The same for the namespaces that were cleared only on other servers.
+        clears_digest: A hash of the server's clears of namespaces.
+        tenant_clears_digest: The same for tenants, or None from a release without tenants.
+        clears: The latest clear of each namespace and tenant that was cleared on the server. A kind is
+            missing if the caller has the same digest for it.
+        relayed_clears: The same for those that were cleared only on other servers.
     """
 
     instance: _Text
@@ -106,6 +111,7 @@ class Answer(Versioned, frozen=True, allow_inf_nan=False):
     cards: Annotated[tuple[PeerCard, ...], Field(max_length=MAX_CARD_LIMIT, fail_fast=True)]
     lists_caller: bool = True
     clears_digest: _Text
+    tenant_clears_digest: _Text | None = None
     clears: _Clears = {}
     relayed_clears: _Clears = {}
 

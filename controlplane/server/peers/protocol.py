@@ -3,7 +3,7 @@
 The request has a random nonce and the address to which it was sent, and is signed with HMAC-SHA-256. A server
 answers only if the connection arrived at that address, and the answer's signature covers the request's. A
 host without the secret can therefore neither replay an answer nor relay the exchange to a real peer. An
-eavesdropper sees host names, addresses, serials and the names of cleared namespaces.
+eavesdropper sees host names, addresses, serials and the names of cleared namespaces and tenants.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ PATH = "/cards"
 SIGNATURE_HEADER = "akv-signature"
 REQUEST_SECONDS = 5.0
 # The limit leaves room for `MAX_CLEARS` clears, even if JSON must escape every character of their names.
-MAX_ANSWER_BYTES = 12 << 20
+MAX_ANSWER_BYTES = 28 << 20
 # Parsing needs time and memory for each JSON value, and pydantic checks a length only afterwards. The pattern
 # matches a string, or a character that introduces a value. One clear has five such tokens.
 _JSON_TOKEN = re.compile(rb'"(?:[^"\\]++|\\.)*+"?|[,\[{]', re.DOTALL)

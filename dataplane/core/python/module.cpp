@@ -256,6 +256,7 @@ void bind_namespaces(nb::module_& module) {
       .def(nb::init<>())
       .def("configure", &NamespaceTable::configure, "policies"_a)
       .def("generation", &NamespaceTable::generation, "name"_a)
+      .def("clear", &NamespaceTable::clear, "name"_a)
       .def("pending_clears", &NamespaceTable::pending_clears)
       .def("add_pending_clears", &NamespaceTable::add_pending_clears, "nonces"_a)
       .def("replace_pending_clears", &NamespaceTable::replace_pending_clears, "expected"_a, "nonces"_a)

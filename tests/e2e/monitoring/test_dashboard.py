@@ -33,6 +33,8 @@ DASHBOARD = json.loads(RULES_FILE.with_name("dashboard.json").read_text())
 VARIABLES = {"job": "akv", "instance": ".+", "__rate_interval": "5m"}
 # Only `akv serve --peers` exports this metric. tests/e2e/server/test_peers.py checks its value.
 PEER_METRIC = "akv_peer_read_bytes_total"
+# Only `akv serve` exports this metric. tests/e2e/server/test_tenant_commands.py checks its value.
+TENANT_SPACE_METRIC = "akv_tenant_used_bytes"
 
 
 def query(address: str, expression: str) -> list[float]:
@@ -80,6 +82,27 @@ def test_peer_panels_show_the_rate_by_host_and_the_share_by_server(tmp_path: Pat
     run_promtool("test", "rules", tmp_path / "test.yml")
 
 
+def test_the_space_of_a_tenant_is_summed_over_the_servers(tmp_path: Path) -> None:
+    labels = 'cache_namespace="chat",tenant="acme"'
+    [expression] = (expression for expression in dashboard_queries() if TENANT_SPACE_METRIC in expression)
+    test = {
+        "interval": "1m",
+        "input_series": [
+            {"series": f'{TENANT_SPACE_METRIC}{{job="akv",instance="{name}",{labels}}}', "values": "5"}
+            for name in "ab"
+        ],
+        "promql_expr_test": [
+            {
+                "expr": Template(expression).substitute(VARIABLES),
+                "eval_time": "0m",
+                "exp_samples": [{"labels": f"{{{labels}}}", "value": 10}],
+            }
+        ],
+    }
+    (tmp_path / "test.yml").write_text(yaml.safe_dump({"tests": [test]}))
+    run_promtool("test", "rules", tmp_path / "test.yml")
+
+
 def test_every_query_returns_data(short_path: Path, tmp_path: Path, loopback_net: LoopbackNet) -> None:
     address = loopback_net.host(1)
     with LocalCluster(short_path, cards=2, capacity=64 << 20, hosts=1, http=True, persistent=True) as cluster:
@@ -97,6 +120,7 @@ def test_every_query_returns_data(short_path: Path, tmp_path: Path, loopback_net
                 blocks = store_blocks(client, 4)
                 client.match_prefix(list(blocks))
                 count_hits(client, blocks)
+                client.for_tenant("acme").count_prompt_tokens({"drives": 1, "computed": 1})
 
             def traffic_is_visible() -> bool:
                 send_traffic()
@@ -112,7 +136,7 @@ def test_every_query_returns_data(short_path: Path, tmp_path: Path, loopback_net
             scrape_checked(target)
             # A card reports its fill later than the traffic, and each rate needs two samples of its own.
             for expression in dashboard_queries():
-                if PEER_METRIC not in expression:
+                if PEER_METRIC not in expression and TENANT_SPACE_METRIC not in expression:
                     wait_until(partial(has_data_with_traffic, expression), expression, every=0.5)
 
             names = {name for rule in alert_rules() for name in re.findall(r"xkv_gateway_\w+", rule["expr"])}

@@ -75,6 +75,7 @@ DOCUMENTS: dict[str, dict[str, Any]] = {
             over_quota=["c"],
             from_peers=cache_pb2.PeerReads(share=1, sources=[cache_pb2.PeerSource()]),
             engine_groups=[ENGINES],
+            tenants=[cache_pb2.TenantTotals(saved_prefill_seconds=1)],
         ),
         pb.GetCardUsageResponse(
             cards=[
@@ -82,6 +83,9 @@ DOCUMENTS: dict[str, dict[str, Any]] = {
                     eviction=pb.CardEviction(idle_seconds=1), wear=pb.CardWear(dwpd=1, amplification=1)
                 )
             ]
+        ),
+        cache_pb2.ListNamespacesResponse(
+            tenants=[cache_pb2.CacheTenant(gateways=1, gateways_behind=1, used_bytes=1, cleared_bytes=1)]
         ),
     ),
     "doctor": render_cluster.doctor_document(pb.CheckHostResponse(checks=[pb.HostCheck()])),
@@ -153,6 +157,10 @@ TYPES = {
     "saved_prefill_seconds": "float",
     **dict.fromkeys(("kv_bytes", "min_tokens", "short_prompts", "unrepeated_prompts"), "int"),
     "changes": "list of object",
+    "tenants": "list of object",
+    "tenant": "str",
+    "cleared": "float",
+    **dict.fromkeys(("cleared_bytes", "gateways_behind"), "int"),
     **dict.fromkeys(("before", "after"), "str"),
 }
 # Keys whose type depends on their position.
@@ -161,6 +169,7 @@ TYPES_BY_PATH = {
     "get_cluster.hosts.cards.addresses": "list of str",
     "stats.engine_groups.hosts": "list of str",
     "stats.engine_groups.state": "object",
+    "stats.tenants.gateways": "int",
     "get_members.members": "list of object",
     "cards.cards.places.addresses": "list of str",
 }

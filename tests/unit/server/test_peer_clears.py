@@ -9,18 +9,22 @@ from pathlib import Path
 
 import pytest
 
-from controlplane.model.namespace_names import MAX_NAME_BYTES, Clear, ClearTable
+from controlplane.model.namespace_names import MAX_NAME_BYTES, Clear, ClearTable, full_name
 from controlplane.server.peers.clears import (
     COMMON_CLEARS,
-    MAX_ADOPTED_CLEARS,
+    COMMON_TENANT_CLEARS,
     MAX_BACKLOG,
+    RESERVE_CLEARS,
+    Digests,
+    clears_for,
     own_clears,
     relayed_clears,
     select_clears,
+    with_omitted_clears,
 )
 from controlplane.server.peers.discovery import MET_PEERS_FILE, PeerSettings
 from controlplane.server.peers.joining import GivenUpClears, StartingClears
-from controlplane.server.peers.messages import MAX_CLEARS, Answer
+from controlplane.server.peers.messages import MAX_CLEARS, Answer, Inquiry
 from controlplane.server.peers.protocol import MAX_ANSWER_BYTES, read_answer
 from controlplane.server.peers.secret import PeerSecret
 from dataplane.saved_generations import GenerationsFile
@@ -48,7 +52,7 @@ def test_only_the_latest_clear_is_adopted() -> None:
     assert adopted({"a": LATER}, one=answer(relayed={"b": LATER}), other=earlier) == {"b": LATER}
 
 
-@pytest.mark.parametrize("count", [100, 1000, MAX_CLEARS])
+@pytest.mark.parametrize("count", [100, 1000, 3 * COMMON_CLEARS])
 def test_a_flood_leaves_room_for_the_users_clears(count: int) -> None:
     known = invented(COMMON_CLEARS - 10)
     for _ in range(20):
@@ -66,7 +70,7 @@ def test_the_reserve_has_an_end() -> None:
     """Threat model: a peer cannot make another server save unbounded state, or block its clears with a flood
     of invented ones.
     """
-    assert not adopted(invented(MAX_ADOPTED_CLEARS), "new", peer=answer({"new": CLEAR}))
+    assert not adopted(invented(COMMON_CLEARS + RESERVE_CLEARS), "new", peer=answer({"new": CLEAR}))
 
 
 def test_a_new_server_gets_the_real_clears_of_a_full_table_during_a_flood() -> None:
@@ -80,6 +84,40 @@ def test_a_new_server_gets_the_real_clears_of_a_full_table_during_a_flood() -> N
 def test_a_clear_that_no_later_clear_could_replace_is_refused() -> None:
     """Threat model: a peer cannot date a clear so that no later clear replaces it."""
     assert not adopted({"a": CLEAR}, peer=answer({"a": Clear(1e300, CLEAR.nonce)}))
+
+
+def of_tenants(count: int) -> dict[str, Clear]:
+    return {full_name("chat", name): clear for name, clear in invented(count).items()}
+
+
+def test_tenants_and_namespaces_do_not_take_each_others_room() -> None:
+    namespaces = invented(2 * MAX_BACKLOG)
+    known = of_tenants(COMMON_TENANT_CLEARS + RESERVE_CLEARS)
+    assert adopted(known, peer=answer(of_tenants(10) | namespaces)) == namespaces
+    tenants = of_tenants(COMMON_TENANT_CLEARS)
+    assert adopted(invented(COMMON_CLEARS + RESERVE_CLEARS), peer=answer(tenants | namespaces)) == tenants
+
+
+def test_an_answer_has_only_the_kinds_that_the_caller_lacks_and_knows() -> None:
+    tenants = of_tenants(1)
+    table = ClearTable({"a": CLEAR, **tenants})
+    digests = Digests.of(table)
+
+    def sent(namespaces: str, tenants: str | None) -> dict[str, Clear]:
+        fields = {"nonce": "", "address": "127.0.0.1", "instance": "", "host": ""}
+        inquiry = Inquiry(**fields, clears_digest=namespaces, tenant_clears_digest=tenants)
+        return clears_for(inquiry, table, digests).get("relayed_clears", {})
+
+    assert sent("other", "other") == table.clears
+    assert sent(digests.namespaces, "other") == tenants
+    assert sent(*digests) == {}
+    # A release without tenants sends no digest of theirs, and computes the same one for the namespaces.
+    assert sent("other", None) == {"a": CLEAR}
+    assert digests.namespaces == Digests.of(ClearTable({"a": CLEAR})).namespaces
+    earlier = with_omitted_clears(
+        Answer(**answer_fields(clears_digest=digests.namespaces)), table.clears, digests
+    )
+    assert earlier.relayed_clears == {"a": CLEAR}
 
 
 def test_the_largest_table_fits_into_an_answer() -> None:

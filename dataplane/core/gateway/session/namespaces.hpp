@@ -82,7 +82,7 @@ class NamespaceTable {
   // Limits the pending clears that were made on this gateway.
   static constexpr std::size_t kMaxPendingClears = 4096;
   // Tenants' clears have separate limits. The one per namespace includes the clears adopted from peers.
-  static constexpr std::size_t kMaxPendingTenantClears = 16'384;
+  static constexpr std::size_t kMaxPendingTenantClears = 8192;
   static constexpr std::size_t kMaxPendingTenantClearsPerNamespace = 4096;
   static constexpr std::size_t kMaxDeparted = 64;
   static constexpr std::size_t kMaxOpened = 4096;

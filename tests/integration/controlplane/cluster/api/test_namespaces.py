@@ -11,12 +11,14 @@ import pytest
 
 from akv.v1 import cache_pb2 as pb
 from controlplane.base.request_errors import InvalidRequest, ResourceExhausted
+from controlplane.cluster.api import namespaces
 from controlplane.cluster.api.namespaces import NamespaceAdmin
 from controlplane.cluster.status.alarms import namespace_alarms
 from controlplane.etcd import cache_records, kv, schema
 from controlplane.etcd.client import EtcdClient
 from controlplane.etcd.snapshot import read_snapshot
 from controlplane.model.generations import MAX_RECORDS_PER_CERTIFICATE, NamespaceRecord, next_generation
+from controlplane.model.namespace_names import full_name
 from tests.support.etcd import EtcdCluster
 
 NONCE = "f" * 32
@@ -83,6 +85,26 @@ async def test_a_clear_that_loses_a_race_gets_a_random_generation_and_stops_a_pr
     assert not await cache_records.prune_generations(client, before, {"a": ""})
     assert await generation(client) not in {"", winner, NONCE}
     assert await cache_records.prune_generations(client, before, {"untouched": ""})
+
+
+async def test_tenants_have_quotas_of_their_own(
+    admin: NamespaceAdmin, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(namespaces, "MAX_RECORDS_PER_CERTIFICATE", 2)
+    monkeypatch.setattr(namespaces, "MAX_ADMIN_TENANT_RECORDS", 1)
+    tenants = [full_name("a", tenant) for tenant in "wxyz"]
+    assert (await admin.record_clears("pod", dict.fromkeys(tenants, NONCE))).recorded == tenants[:2]
+    with pytest.raises(ResourceExhausted, match="tenants"):
+        await admin.record_clears("pod", {tenants[2]: NONCE})
+    assert (await admin.record_clears("pod", {"a": NONCE, "b": NONCE})).recorded == ["a", "b"]
+
+    await admin.clear(tenants[2])
+    with pytest.raises(ResourceExhausted, match="namespace prune"):
+        await admin.clear(tenants[3])
+    await admin.clear(tenants[2])
+    await admin.clear("c")
+    await admin.prune()
+    await admin.clear(tenants[3])
 
 
 async def test_a_full_quota_blocks_only_the_new_namespaces_of_its_certificate(
