@@ -56,6 +56,7 @@ drives=()
 capacity=
 drives_per_card=
 drive_wait=
+max_age=
 discard_blocks=
 card_addresses=()
 dwpd=
@@ -80,6 +81,7 @@ kept. A change that would discard cached blocks needs --discard-blocks.
   --drives-per-card N    maximum number of drives in one card (default: as before, or 8)
   --drive-wait SECONDS   time that a card waits for a drive before starting empty without it (default: as before, or 300)
   --card-address ADDRESS IP or rdma://IP at which the cards listen; repeatable (default: as before, or --address)
+  --max-age DURATION     erase every block within this time, such as 24h, 90m or 7d (default: as before, or off)
   --discard-blocks TOKEN confirm one change that discards blocks, with the token from its refusal or its alarm
   --dwpd NUMBER          drive writes per day that the drives are rated for (default: as before, or 3)
   --group NAME           group that may use this host's gateway, created if needed (default: as before, or inference)
@@ -153,7 +155,7 @@ parse() {
         for name in "${!dir_options[@]}"; do [ "${dir_options[$name]}" != "$1" ] || dirs[$name]=$2; done
         shift
         ;;
-      --discard-blocks | --drain-seconds | --drive-wait | --drives-per-card)
+      --discard-blocks | --drain-seconds | --drive-wait | --drives-per-card | --max-age)
         require_value "$@"
         name=${1#--}
         printf -v "${name//-/_}" %s "$2"
@@ -208,6 +210,9 @@ check_card_options() {
     fail 2 "--discard-blocks $discard_blocks is not a token: copy it from the refusal or the alarm"
   [ -z "$drives_per_card$drive_wait${card_addresses[*]}$discard_blocks" ] || has_cards ||
     fail 2 "--drives-per-card, --drive-wait, --card-address and --discard-blocks require drives"
+  [ -z "$max_age" ] || has_cards || fail 2 "--max-age requires drives; a gateway has max_age in $gateway_settings"
+  [[ $max_age =~ ^(off|[0-9]+(\.[0-9]+)?[smhd])?$ ]] ||
+    fail 2 "--max-age $max_age is not a duration: write a number with s, m, h or d, such as 24h, or off"
   [ -z "$drives_per_card" ] || check_number --drives-per-card "$drives_per_card" 1 32
   [ -z "$drive_wait" ] || check_number --drive-wait "$drive_wait" 1 3600
   for entry in "${card_addresses[@]}"; do
@@ -437,7 +442,7 @@ has_unused_drive() {
 }
 
 prepare_drives() {
-  [ -n "${drives[*]}$drives_per_card" ] || return 0
+  [ -n "${drives[*]}$drives_per_card$max_age" ] || return 0
   if ((dry_run)); then
     act "check ${drives[*]:-the drives}, label the blank ones, and form the cards"
     return
@@ -446,6 +451,7 @@ prepare_drives() {
   [ ! -e "$list" ] || before=$(<"$list")
   [ -n "$root" ] || options+=(--user akv-serve)
   [ -z "$discard_blocks" ] || options+=(--discard-blocks "$discard_blocks")
+  [ -z "$max_age" ] || options+=(--max-age "$max_age")
   "$venv/bin/akv" serve --prepare --dir "$root$serve_state" ${capacity:+--capacity "$capacity"} \
     ${drives_per_card:+--drives-per-card "$drives_per_card"} "${options[@]}" "${drives[@]}" ||
     fail 1 "the drives were not prepared, so no service or setting was changed"

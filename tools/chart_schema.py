@@ -20,6 +20,7 @@ from controlplane.gateway.config.schema import (
     MIN_MEMORY_TIER_SIZE,
     GatewayConfig,
 )
+from controlplane.model.max_age import DURATION_PATTERN
 from controlplane.model.namespace_names import MAX_NAME_BYTES
 from tools.chart_engines import connector_schema
 
@@ -60,6 +61,7 @@ _VALIDATORS: dict[str, JsonSchemaValue] = {
     "absolute_path": {"pattern": "^/"},
     "check_own_name": {"minLength": 1, "maxLength": MAX_NAME_BYTES},
     "ip_address": {"pattern": f"^{_IP}$"},
+    "parse_max_age": {"type": ["string", "boolean"], "pattern": f"^(off|{DURATION_PATTERN})$"},
     "socket_path": {"pattern": "^/"},
 }
 

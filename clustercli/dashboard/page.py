@@ -7,12 +7,14 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from akv.v1 import cluster_pb2, fleet_pb2
+
 from clustercli.dashboard.elements import Element, badge, bold, element, empty, notice, small, table, tone_of
 from clustercli.dashboard.graph import fabric_graph
 from clustercli.output import to_document
 from clustercli.render import traffic as render
 from clustercli.render.common import time_text
 from clustercli.render.health import STATUS_REQUESTS, fill, notices, status_document
+from clustercli.render.max_age import max_age_texts
 from clustercli.render.tenants import tenant_documents, tenant_table
 from clustercli.render.traffic import MEASURES, Document
 from controlplane.base.units import duration_text, format_bytes
@@ -155,7 +157,10 @@ def _alarms(status: Document) -> Panel:
     ]
     if not content:
         content = [empty("Nothing needs attention." if status["health"] == HEALTHY else "No active alarms.")]
-    return "Alarms and notes", content, [Tile("Health", status["health"], tone=tone_of(status["health"]))]
+    tiles = [Tile("Health", status["health"], tone=tone_of(status["health"]))]
+    if max_age := status["max_age"]:
+        tiles.append(Tile("Maximum age", *max_age_texts(max_age), "warn" if max_age["without_limit"] else ""))
+    return "Alarms and notes", content, tiles
 
 
 def _measures(series: Document) -> list[list[object]]:

@@ -10,11 +10,12 @@ from dataclasses import asdict
 from operator import itemgetter
 from typing import Any, NamedTuple
 
+from akv.v1 import cache_pb2, cluster_pb2
 from google.protobuf.message import Message
 
-from akv.v1 import cache_pb2, cluster_pb2
 from clustercli.output import to_document
 from clustercli.render.advice import engine_notes, size_note
+from clustercli.render.max_age import max_age_document
 from clustercli.render.status import UNREACHABLE_UNKNOWN
 from clustercli.render.traffic import Document, peer_text, traffic_warnings
 from controlplane.base.units import format_bytes
@@ -28,7 +29,7 @@ STATUS_REQUESTS: dict[str, Message] = {
     "usage": cluster_pb2.GetCardUsageRequest(),
     "traffic": cache_pb2.GetTrafficRequest(),
 }
-_USAGE_KEYS = ("capacity_bytes", "used_bytes", "eviction", "wear")
+_USAGE_KEYS = ("capacity_bytes", "used_bytes", "eviction", "wear", "age")
 
 
 def status_document(responses: Mapping[str, Any], errors: Iterable[str]) -> Document:
@@ -43,6 +44,9 @@ def status_document(responses: Mapping[str, Any], errors: Iterable[str]) -> Docu
     has_failure = bool(errors) or any(check["result"] == "failed" for check in checks)
     health, cards = assess(alarms.alarms, listed, has_failure=has_failure)
     readings = {card.xdp_serial: to_document(card) for card in usage.cards if not card.error}
+    card_documents = [
+        asdict(card) | {key: readings.get(card.serial, {}).get(key) for key in _USAGE_KEYS} for card in cards
+    ]
     status = {
         "host": host.host or None,
         "health": health,
@@ -51,10 +55,8 @@ def status_document(responses: Mapping[str, Any], errors: Iterable[str]) -> Docu
         "checks": checks,
         "errors": errors,
         "memory_tier": _memory_tier(traffic["gateways"]) if traffic else None,
-        "cards": [
-            asdict(card) | {key: readings.get(card.serial, {}).get(key) for key in _USAGE_KEYS}
-            for card in cards
-        ],
+        "max_age": max_age_document(card_documents, traffic["gateways"] if traffic else []),
+        "cards": card_documents,
         "peers": sorted(map(to_document, listed.peers), key=itemgetter("host", "address")),
         "traffic": _traffic(traffic) if traffic else None,
     }

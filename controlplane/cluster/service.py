@@ -169,7 +169,7 @@ class ClusterService:
         self._usage = CardUsageReader(local, connection, identifier, self._wear)
         self._pod = self._storage_pod()
 
-        queries = ClusterQueries(local, connection, self._monitor, credentials, self._reports, self._wear)
+        queries = ClusterQueries(local, connection, self._monitor, credentials, self._reports, self._usage)
         self._registrations = self._make_registrations(queries, cli)
         self._revocations = Revocations(connection, settings.state_dir / "revoked", credentials.files)
         self._authorizer = Authorizer(settings.host, self._revocations, secure=credentials.secure)

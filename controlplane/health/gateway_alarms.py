@@ -5,11 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 
 from akv.v1 import cache_pb2
+
 from controlplane.model.alarm_names import CardAlarm
 from controlplane.model.alarms import (
     AUTH_FAILED,
     CONNECTION_LIMIT,
     INCOMPATIBLE_VERSION,
+    MAX_AGE_REMEDY,
+    NO_MAX_AGE,
     SATURATED,
     SLOW,
     TLS_FAILED,
@@ -54,6 +57,8 @@ def _unreachable_remedy(faults: Mapping[str, int]) -> str:
         return TLS_REMEDY
     if INCOMPATIBLE_VERSION in faults:
         return f"see the alarm {INCOMPATIBLE_VERSION}"
+    if NO_MAX_AGE in faults:
+        return MAX_AGE_REMEDY
     if CONNECTION_LIMIT in faults:
         return "raise the card's connection limit, which is --max-connections of a software card"
     return "check the card, the network and the firewall for the card's port; the gateways' logs have details"

@@ -14,6 +14,7 @@ from controlplane.base.config.errors import first_problem
 from controlplane.base.programs import resolve_command
 from controlplane.base.resolver import ResolveError, resolve
 from controlplane.base.text import printable
+from controlplane.health.block_age import AgeReport
 from controlplane.model.nvme import CardPath
 
 MAX_OUTPUT_BYTES = 512 << 10
@@ -84,6 +85,7 @@ class SubsystemIdentity:
     used_bytes: int = field(default=0, compare=False)
     eviction: Eviction | None = field(default=None, compare=False)
     writes: DriveWrites | None = field(default=None, compare=False)
+    age: AgeReport | None = field(default=None, compare=False)
     cache_namespaces: tuple[StoredNamespace, ...] | None = field(default=None, compare=False)
 
 
@@ -185,6 +187,7 @@ class _Namespace(BaseModel):
     used_bytes: NonNegativeInt = 0
     eviction: _EvictionReport | None = None
     wear: _WearReport | None = None
+    age: AgeReport | None = None
 
 
 class _Subsystem(BaseModel):
@@ -217,5 +220,6 @@ def parse_identity(output: bytes) -> SubsystemIdentity:
         used_bytes=min(sum(each.used_bytes for each in namespaces), _MAX_UINT64),
         eviction=next((each.eviction.eviction() for each in namespaces if each.eviction), None),
         writes=next((each.wear.writes() for each in namespaces if each.wear), smart),
+        age=next((each.age for each in namespaces if each.age), None),
         cache_namespaces=subsystem.cache_namespaces,
     )

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from dataclasses import asdict
 
 from akv.v1 import cluster_pb2 as pb
+
 from controlplane.health.identify import CardIdentifier, IdentifyError, SubsystemIdentity
 from controlplane.health.wear import WearMonitor
 from controlplane.model.nvme import CardPath
@@ -41,6 +42,7 @@ async def read_usage(
         used_bytes=found.used_bytes,
         eviction=pb.CardEviction(**asdict(found.eviction)) if found.eviction else None,
         wear=wear.record(found, time.time()),
+        age=found.age.message() if found.age else None,
     )
 
 

@@ -22,6 +22,9 @@ class ServerAlarm(StrEnum):
     CHANGE_UNCONFIRMED = "change-unconfirmed"
     """The server has started without a change that would discard blocks, or has found the data of a later
     release. See docs/guide/storage.md#confirm-a-change."""
+    UNEXPIRED_DRIVE = "unexpired-drive"
+    """The server has a maximum age, but no running card erases the blocks on an earlier, dropped or failed
+    drive."""
 
 
 class CardAlarm(StrEnum):
@@ -49,6 +52,9 @@ class CardAlarm(StrEnum):
     """The drive has less than a quarter of the throughput of the card's other drives, and stays in use."""
     DRIVE_UNUSED = "drive-unused"
     """The card runs without one of its drives. See docs/guide/storage.md#when-a-drive-fails."""
+    ERASE_OVERDUE = "erase-overdue"
+    """The card cannot erase its expired blocks. The alarm is critical once a block has outlived the maximum
+    age. A cluster reads its cards every five minutes, and for `akv status`."""
     INCOMPATIBLE_VERSION = "incompatible-version"
     """Two programs refuse each other's release. See docs/reference/compatibility.md#the-rule."""
 

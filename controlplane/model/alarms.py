@@ -31,6 +31,11 @@ TLS_REMEDY = (
 )
 CONNECTION_LIMIT = "connection-limit"
 INCOMPATIBLE_VERSION = "incompatible-version"
+NO_MAX_AGE = "no-max-age"
+MAX_AGE_REMEDY = (
+    "the card would keep blocks for longer than the gateway's maximum age; restart the card's server with "
+    "the same --max-age, and with --discard-blocks if it asks for that. Hardware cards enforce no limit"
+)
 # Duration of the alarm for a rejected identity. The duration is twice an agent's longest retry interval, so
 # that repeated rejections produce one continuous alarm.
 REJECTION_SECONDS = 60.0

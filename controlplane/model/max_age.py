@@ -6,7 +6,7 @@ import re
 from fractions import Fraction
 
 MAX_AGE_VARIABLE = "AKV_CONFIG_MAX_AGE"
-# The chart's schema has this pattern too.
+# The chart's template `akv.maxAge` has the same rules.
 DURATION_PATTERN = r"([0-9]{1,9}(?:\.[0-9]{1,3})?)([smhd])"
 _UNITS = {"d": 86400, "h": 3600, "m": 60, "s": 1}
 _LONGEST = 3650 * _UNITS["d"]

@@ -64,6 +64,8 @@ class MemoryTier:
     used_bytes: int
     backlog_bytes: int
     off_reason: Annotated[str, Field(pattern="^[ -~]{0,256}$")]
+    max_age_seconds: int = 0
+    oldest_block_seconds: Annotated[float, Field(ge=0, le=1e12)] = 0.0
 
 
 @dataclass(frozen=True, slots=True)

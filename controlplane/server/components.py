@@ -7,12 +7,13 @@ import hashlib
 import os
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, closing
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Literal
 
 from akv.v1 import cluster_pb2 as pb
 from akv.v1 import dataplane_pb2
+
 from controlplane.base.addresses import HostPort
 from controlplane.base.backoff import Deadline
 from controlplane.base.config.errors import ConfigError
@@ -23,6 +24,7 @@ from controlplane.health.identify import CardIdentifier
 from controlplane.health.namespace_usage import NamespaceUsageReader
 from controlplane.health.usage import read_usage
 from controlplane.health.wear import WearMonitor
+from controlplane.model.max_age import format_max_age
 from controlplane.model.nvme import DEFAULT_DWPD, CardPath
 from controlplane.server.budget import Budget, plan_budget, this_machine
 from controlplane.server.card import DEFAULT_DRIVE_WAIT, Card, CardHost, min_memory
@@ -76,6 +78,8 @@ class ServerOptions:
         held_serials: The cards that are not started because of `unconfirmed`.
         has_later_files: A later release has written the server's files, so the server must not change them.
         mark_unused: Records a clear on the known drives that no card uses, if there are any.
+        max_age: The cards' maximum age in seconds, or 0. The gateway has it too, unless `settings` name one.
+        unexpired_drives: With a maximum age, the known drives that may hold blocks and that no card uses.
     """
 
     paths: ServerPaths
@@ -94,6 +98,8 @@ class ServerOptions:
     held_serials: Sequence[str] = ()
     has_later_files: bool = False
     mark_unused: MarkDrives | None = None
+    max_age: int = 0
+    unexpired_drives: Sequence[Path] = ()
 
 
 class Server:
@@ -240,6 +246,8 @@ class Server:
             *self.clears.card_options,
             *(f"--discarded-format={number}" for number in self.options.discarded_formats),
         ]
+        if self.options.max_age:
+            options.append(f"--max-age={self.options.max_age}")
         if self.options.allow_plain_tcp:
             options.append("--allow-plain-tcp")
         if self.options.unconfirmed is not None:  # The cluster service learns of the change from the card.
@@ -313,8 +321,12 @@ class Server:
             "dataplane_probes": str(self._dataplane_port.address),
             "metrics": self._default_metrics,
         }
+        if self.options.max_age:
+            defaults["max_age"] = format_max_age(self.options.max_age)
         config = self.gateway.config if self.gateway else None
-        return Baseline.of_server(defaults, self.endpoint.address, config)
+        baseline = Baseline.of_server(defaults, self.endpoint.address, config)
+        # While a change is unconfirmed, the settings may have a limit that the cards lack.
+        return baseline if self.options.unconfirmed else replace(baseline, max_age=self.options.max_age)
 
     def _gateway_settings(self, chosen: Mapping[str, object]) -> dict[str, object]:
         return {

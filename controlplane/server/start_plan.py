@@ -35,6 +35,7 @@ from controlplane.server.drives.losses import (
 from controlplane.server.drives.plan import CARD_FILE, CardSpec
 from controlplane.server.drives.previous_layout import previous_cards
 from controlplane.server.drives.saved import DRIVES_FILE, DriveList, load_drives, save_drives
+from controlplane.server.drives.unused import UnusedDrives
 from controlplane.server.earlier_directory import EarlierDirectory
 from controlplane.server.later_files import later_state_files, reset_clears, reset_state_files, write_version
 from controlplane.server.modes import ClusterMember, Standalone
@@ -51,6 +52,7 @@ class DriveRequest:
     Attributes:
         tokens: The values of `--discard-blocks`.
         is_unattended: Nobody would see a refusal, so the server serves its previous layout instead.
+        max_age: The maximum age in seconds, 0 for none, or None for that of the last run.
     """
 
     named: Sequence[Path] = ()
@@ -60,6 +62,7 @@ class DriveRequest:
     trust_volume: bool = False
     tokens: Collection[str] = ()
     is_unattended: bool = False
+    max_age: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,7 +128,9 @@ class StartPlanner:
         """Save the drives, and return the plan. The caller must have prepared and locked the directories."""
         if change := self._later_change():
             _log_refusal(change)
-            return StartPlan([], replace(self._alone(), unconfirmed=change, has_later_files=True))
+            max_age = load_drives(self.options.paths.state).max_age
+            options = replace(self._alone(), unconfirmed=change, has_later_files=True, max_age=max_age)
+            return StartPlan([], options)
         earlier = EarlierDirectory.beside(self.options.paths)
         if earlier and self.options.mode.runs_cards and not self.request.named:
             earlier.restore_drives()
@@ -140,6 +145,9 @@ class StartPlanner:
             earlier.finish([drive for card in plan.cards for drive in card.drives])
         if plan.options.unconfirmed:
             _log_refusal(plan.options.unconfirmed)
+        if plan.options.max_age or self.request.max_age:
+            unused = UnusedDrives.find(self.options.paths.state, plan.cards, self.user)
+            plan = replace(plan, options=replace(plan.options, unexpired_drives=_labelled_drives(unused)))
         return plan
 
     def _plan_as_requested(self) -> StartPlan:
@@ -148,9 +156,11 @@ class StartPlanner:
             saved = load_drives(state)
             review = self._review(saved, replace(saved, cards=[]), self._conditions)
             _raise_if_refused(review)
-            if review.discarded:
-                save_drives(state, replace(saved, discarded=review.discarded))
-            return StartPlan([], self.options)
+            max_age = review.planned.max_age
+            if review.discarded or max_age != saved.max_age:
+                discarded = review.discarded or saved.discarded
+                save_drives(state, replace(saved, discarded=discarded, max_age=max_age))
+            return StartPlan([], replace(self.options, max_age=max_age))
         cards, review = self._choose(self._conditions)
         remove_empty_default_file(state, cards)
         return _without_cards(_cards_of(review.refused, cards), cards, review, self.options)
@@ -170,12 +180,18 @@ class StartPlanner:
             over_tcp = (CardAddress("tcp", address.host) for address in self.options.card_addresses)
             self.options = replace(self.options, card_addresses=list(dict.fromkeys(over_tcp)))
         review = self._review(saved, previous, self._conditions, may_confirm=False)
-        if (lost_clears := _lost_clears(saved, review)) != saved.lost_clears:
-            save_drives(state, replace(saved, lost_clears=lost_clears))
+        at_stake = review.refused
+        if not saved.max_age and any(loss.cause is Cause.UNKNOWN_AGE for loss in review.refused):
+            # The cards go on without a limit. The gateway has the requested one, and so does not use them.
+            at_stake = [loss for loss in review.refused if loss.cause is not Cause.UNKNOWN_AGE]
+            review = replace(review, planned=replace(review.planned, max_age=0))
+        updated = replace(saved, lost_clears=_lost_clears(saved, review), max_age=review.planned.max_age)
+        if updated != saved:
+            save_drives(state, updated)
         # A removed drive may be unmounted, and a started card would then drop that drive as failed.
         named = {drive.id for drive in refused.planned.drives}
         removed = {drive_id for card in stored for drive_id in card.awaited} - named
-        held = _cards_of(review.refused, cards) + [card for card in cards if card.drive_ids & removed]
+        held = _cards_of(at_stake, cards) + [card for card in cards if card.drive_ids & removed]
         return _without_cards(held, cards, replace(review, change=refused.change), self.options)
 
     def _choose(
@@ -190,7 +206,7 @@ class StartPlanner:
             if not dry_run:
                 self._inherit_clears(planned)
             return replace(
-                planned,
+                review.planned,
                 dropped=dropped_drives(saved, planned, review.found),
                 discarded=_still_discarded(saved, review),
                 lost_clears=_lost_clears(saved, review),
@@ -224,6 +240,7 @@ class StartPlanner:
         if terms.given_up:  # Giving up a clear also costs the blocks on the drives of earlier starts.
             unused += saved.earlier
         found = asyncio.run(take_inventory([*saved.drives, *planned.drives], unused))
+        planned = replace(planned, max_age=self._max_age(saved, planned, found))
         losses = find_losses(saved, planned, found, terms)
         open_losses = [
             loss
@@ -240,6 +257,15 @@ class StartPlanner:
             return _Review(planned, found, losses)
         change = replace(change, has_other_token=any(self.request.tokens))
         return _Review(planned, found, losses, refused, change)
+
+    def _max_age(self, saved: DriveList, planned: DriveList, found: Inventory) -> int:
+        if self.request.max_age is not None:
+            return self.request.max_age
+        if saved.cards or saved.max_age:
+            return saved.max_age
+        # The labels keep the limit if the list is lost, as with a new --dir.
+        labels = (found[drive.path] for drive in planned.drives if drive.path in found)
+        return min((label.max_age for label in labels if label.max_age), default=0)
 
     def _conditions(self, planned: DriveList) -> Conditions:
         mode = self.options.mode
@@ -326,11 +352,24 @@ def _without_cards(
 ) -> StartPlan:
     options = replace(
         options,
+        max_age=review.planned.max_age,
         discarded_formats=review.discarded,
         unconfirmed=review.change,
         held_serials=[card.serial for card in held],
     )
     return StartPlan([card for card in cards if card not in held], options)
+
+
+def _labelled_drives(unused: UnusedDrives) -> list[Path]:
+    """Return the unused drives that may hold blocks, without those that another server has taken over."""
+    found = asyncio.run(take_inventory([], unused.ids))
+    labelled = (
+        path
+        for path, contents in found.items()
+        if contents.serial is not None and contents.id not in unused.used_ids and not contents.in_use
+    )
+    absent = (path for path, drive_id in unused.ids.items() if drive_id is not None and path not in found)
+    return sorted((*labelled, *absent))
 
 
 def _log_refusal(change: Change) -> None:

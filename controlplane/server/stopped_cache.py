@@ -221,7 +221,8 @@ class Removal:
             raise ServerError(f"another server is using {busy[0]}; stop that server first")
         files = [drive.path for drive in drives if drive.obstacle is None]
         records = list(_records(paths))
-        if drives and not files and not saved.cards:  # The list only names what an earlier removal has kept.
+        is_left_over = not files and not saved.cards
+        if is_left_over and (drives or saved.max_age):  # The list only has what an earlier removal has kept.
             records = [path for path in records if path.name != DRIVES_FILE]
         return cls(paths, drives, records, {file: _inode(file.lstat()) for file in (*files, *records)})
 
@@ -241,10 +242,11 @@ class Removal:
             if path.name != DRIVES_FILE:
                 _unlink(path, inode)
         remove_moved_parts(self.paths)
-        if self.kept:
+        saved = load_drives(self.paths.state)
+        if self.kept or saved.max_age:  # The maximum age also applies to the next cache.
             # A later start must not use these drives by itself, but `find_drives` must still find them.
             earlier = tuple(drive.path for drive in self.kept)
-            emptied = replace(load_drives(self.paths.state), cards=[], unavailable=(), earlier=earlier)
+            emptied = replace(saved, cards=[], unavailable=(), earlier=earlier)
             save_drives(self.paths.state, emptied)
         else:
             (self.paths.state / DRIVES_FILE).unlink(missing_ok=True)

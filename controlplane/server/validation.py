@@ -39,11 +39,13 @@ class Baseline:
         defaults: The gateway settings that apply unless the user chooses others.
         ports: The TCP ports that the server would release for the new settings.
         sockets: The dataplane's Unix sockets, beginning with its control socket.
+        max_age: The limit that the server keeps until it restarts, or None if the settings may have any.
     """
 
     defaults: Mapping[str, object]
     ports: Sequence[int] = ()
     sockets: Sequence[str] = ()
+    max_age: int | None = None
 
     @classmethod
     def of_server(
@@ -115,6 +117,8 @@ def require_runnable(file: Path | None, chosen: Mapping[str, object], baseline: 
     problems += _shared_port_problems(config)
     problems += _socket_problems(config, baseline.sockets)
     problems += check_dhchap_secrets(config)
+    if baseline.max_age not in (None, config.max_age):
+        problems.append("max_age: a reload cannot change the limit; restart the server")
     held_hugepage_bytes = (
         _hugepage_bytes(baseline.sockets[0]) if baseline.sockets and config.hugepages_size else 0
     )

@@ -22,7 +22,7 @@ WIDTH = 4
 def _record(directory: Path) -> Recording:
     unavailable, earlier = (Path("/mnt/b/akv.card"),), (Path("/mnt/c/akv.card"),)
     drives = DriveList(
-        WIDTH, CARDS, unavailable, dropped=(4,), discarded=(5,), lost_clears=(6,), earlier=earlier
+        WIDTH, CARDS, unavailable, dropped=(4,), discarded=(5,), lost_clears=(6,), earlier=earlier, max_age=60
     )
     save_drives(directory, drives)
     schema = without_prose(TypeAdapter(DriveList).json_schema())

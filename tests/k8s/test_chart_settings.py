@@ -11,6 +11,7 @@ import pytest
 import yaml
 
 from controlplane.gateway.config.schema import ConfigError, GatewayConfig, load_gateway_config
+from controlplane.model.max_age import parse_max_age
 from tests.support.k8s.commands import CommandError, run
 from tests.support.k8s.release import CHART, render
 
@@ -122,6 +123,8 @@ def test_unusual_settings_reach_the_gateway_unchanged(tmp_path: Path) -> None:
         ("gateway.config.cluster_security=insecure-loopback", "mtls"),
         ("gateway.config.allow_plain_tcp=true", "allowPlainTcp"),
         ("discardBlocks={all}", "discardBlocks"),
+        *((f"maxAge={text}", "not a duration") for text in ("24", "0", "0.5s", "true", "1 day", "3651d")),
+        ("gateway.config.max_age=1h", "maxAge"),
         ("gateway.config.hugepages_size=2097152", "hugepages-2Mi"),
         ("gateway.config.memory_tier_size=64Gi", "memory_tier_size"),
         ("gateway.config.memory_limit=1048576", "256 MiB"),
@@ -159,3 +162,29 @@ def test_plain_tcp_reaches_every_program_but_not_the_file_that_older_pods_read(
     assert allowing(default) == set()
     assert allowing(plain) == expected
     assert plain["ConfigMap/akv-config"] == default["ConfigMap/akv-config"]
+
+
+@pytest.mark.parametrize(("value", "seconds"), [("1.5h", 5400), ("off", 0), ("false", 0)])
+@pytest.mark.parametrize(
+    ("example", "settings", "servers"),
+    [
+        ("storage-pods", "replicas=1", {"cards"}),
+        ("storage-pods", "gateway.mode=daemonset", {"cards", "akv"}),
+        (None, "server.drives={/mnt/nvme}", {"akv"}),
+    ],
+)
+def test_max_age_reaches_every_server_and_gateway(
+    example: str | None, settings: str, servers: set[str], value: str, seconds: int
+) -> None:
+    manifests = render(example, settings, f"maxAge={value}")
+    workloads = [item for name, item in manifests.items() if re.match(r"(\w+Set|Deployment)/", name)]
+    containers = [
+        item for workload in workloads for item in workload["spec"]["template"]["spec"]["containers"]
+    ]
+    text = yaml.safe_load(manifests["ConfigMap/akv-config"]["data"]["gateway.yaml"])["max_age"]
+    assert parse_max_age(text) == seconds
+    assert {item["name"] for item in containers if f"--max-age={text}" in item.get("args", ())} == servers
+
+
+def test_unset_max_age_leaves_the_remembered_limit() -> None:
+    assert not re.search("max.age", json.dumps(render("storage-pods", "gateway.mode=daemonset")))

@@ -102,13 +102,15 @@ class ServerUser:
             return program.lines[-1]
 
     @contextmanager
-    def serve(self, *options: object, environment: Mapping[str, str] = {}) -> Iterator[RunningServer]:
+    def serve(
+        self, *options: object, environment: Mapping[str, str] = {}, stop: signal.Signals = signal.SIGTERM
+    ) -> Iterator[RunningServer]:
         with self._start(options, environment) as program:
             program.wait_line("Ready.", START_TIMEOUT, after=START)
             socket = Path(program.wait_line("Gateway:", after=START).split()[1])
             yield RunningServer(self, program, socket.parents[1])
-            program.send_signal(signal.SIGTERM)
-            assert program.wait_exit(START_TIMEOUT) == 0
+            program.send_signal(stop)
+            assert program.wait_exit(START_TIMEOUT) == (-stop if stop == signal.SIGKILL else 0)
 
     def _start(self, options: tuple[object, ...], environment: Mapping[str, str]) -> Program:
         command = [*self._prefix, *self.build.launcher, *python_module("akv.cli", "serve", *options)]

@@ -14,6 +14,7 @@ import typer
 
 from controlplane.base.units import format_bytes, parse_bytes
 from controlplane.gateway.config.schema import MAX_MEMORY_TIER_SIZE, MIN_MEMORY_TIER_SIZE
+from controlplane.model.max_age import MAX_AGE_VARIABLE, format_max_age, parse_max_age
 
 MAX_SIZE = 1 << 60
 
@@ -72,6 +73,24 @@ def memory_tier_option(envvar: str | None = None) -> Any:
     )
 
 
+def max_age_option() -> Any:
+    """Return the option for the setting `max_age`. Its value is a text that `parse_max_age` accepts."""
+
+    def parse(text: str) -> str:
+        try:
+            return format_max_age(parse_max_age(text))
+        except ValueError as error:
+            raise typer.BadParameter(f"{text!r} {error}") from None
+
+    return typer.Option(
+        parser=parse,
+        envvar=MAX_AGE_VARIABLE,
+        metavar="DURATION|off",
+        help="Erase every block within this time after the server accepted it, such as 24h, 90m or 7d. "
+        "Default: as in the last run, or off.",
+    )
+
+
 def file_option(description: str) -> Any:
     """Return an option that takes a path. The path is not checked until the command opens the file."""
     return typer.Option(metavar="FILE", readable=False, help=description)
@@ -111,6 +130,6 @@ def parse_decimal(value: str | float) -> float:
 def discard_blocks_option() -> Any:
     return typer.Option(
         metavar="TOKEN",
-        help="Confirm the one change of drives, capacity or peers for which akv has printed this token. "
-        "Separate the tokens of several servers by commas.",
+        help="Confirm the one change of drives, capacity, peers or maximum age for which akv has printed "
+        "this token. Separate the tokens of several servers by commas.",
     )

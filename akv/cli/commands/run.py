@@ -20,6 +20,7 @@ from akv.cli.commands.options import (
     discard_blocks_option,
     gateway_directory_option,
     gateway_socket_option,
+    max_age_option,
     memory_tier_option,
     parse_path,
     size_option,
@@ -27,6 +28,7 @@ from akv.cli.commands.options import (
 from akv.cli.launch.client_copies import cached_folder, temporary_folders
 from akv.cli.launch.container import docker_line
 from akv.cli.launch.gateway_socket import choose_gateway, find_gateway, paths_of, warn_if_unreachable
+from akv.cli.launch.max_age import require_max_age
 from akv.cli.launch.server import CacheSpace, provide_gateway
 from controlplane.base.output import ignore_stderr_errors
 from controlplane.base.trusted_paths import make_trusted_directory, resolve_trusted
@@ -64,6 +66,7 @@ def run(  # noqa: PLR0913
     ] = None,
     discard_blocks: Annotated[str | None, discard_blocks_option()] = None,
     memory_tier: Annotated[str | None, memory_tier_option()] = None,
+    max_age: Annotated[str | None, max_age_option()] = None,
     option_words: Annotated[
         list[str] | None,
         typer.Option(
@@ -97,7 +100,10 @@ def run(  # noqa: PLR0913
     options = parse_option_words(option_words or [])
     if "socket" in options:
         raise AttachError("name the gateway's socket with --socket, not with --option")
-    space = CacheSpace([drive.absolute() for drive in drives or []], capacity, discard_blocks, memory_tier)
+    absolute = [drive.absolute() for drive in drives or []]
+    space = CacheSpace(absolute, capacity, discard_blocks, memory_tier, max_age)
+    if max_age and "port" in options:
+        raise AttachError("--max-age cannot be checked through the option port, so give it to that gateway")
     if (space.is_given or memory_tier) and (print_docker or "port" in options):
         other = "--print-docker" if print_docker else "the option port"
         misplaced = "the drives and --capacity" if space.is_given else "--memory-tier"
@@ -106,23 +112,23 @@ def run(  # noqa: PLR0913
         raise AttachError("--print-docker needs an engine's command, such as `vllm serve MODEL`")
     prepare_command(command, options)  # Reject an invalid command first, before any file is created.
     if print_docker:
-        gateway = None if "port" in options else _lasting_gateway(socket, directory)
+        gateway = None if "port" in options else _lasting_gateway(socket, directory, max_age)
         folder = _publish_client().with_name("current")
         print(docker_line(command, option_words or [], image, folder, gateway))
         return
     choice = None if "port" in options else choose_gateway(socket, directory, wants_server=space.is_given)
     engine = check_launch(command, options, _publish_client())
     if choice is not None:
-        provide_gateway(choice, space)
-        engine.environment["AKV_GATEWAY_SOCKET"] = str(choice.socket)
+        engine.environment["AKV_GATEWAY_SOCKET"] = str(provide_gateway(choice, space))
     engine.execute()
 
 
-def _lasting_gateway(socket: Path | None, directory: Path | None) -> Path:
+def _lasting_gateway(socket: Path | None, directory: Path | None, max_age: str | None) -> Path:
     """Find the gateway for a container, which cannot keep an automatic server running."""
     gateway = find_gateway(socket, directory)
     if is_automatic(paths_of(gateway)):
         raise AttachError("the running server stops with the engines of `akv run`; start `akv serve` first")
+    require_max_age(gateway, max_age)
     warn_if_unreachable(gateway)
     return gateway
 

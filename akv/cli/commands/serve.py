@@ -21,6 +21,7 @@ from akv.cli.commands.options import (
     MAX_SIZE,
     discard_blocks_option,
     file_option,
+    max_age_option,
     memory_tier_option,
     parse_decimal,
     parse_path,
@@ -44,6 +45,7 @@ from controlplane.gateway.server_paths import (
     default_paths,
     length_problem,
 )
+from controlplane.model.max_age import MAX_AGE_VARIABLE, parse_max_age
 from controlplane.model.nvme import (
     DEFAULT_DRIVES_PER_CARD,
     DEFAULT_DWPD,
@@ -73,7 +75,7 @@ from controlplane.server.drives.listing import (
 )
 from controlplane.server.drives.opener import start_opener
 from controlplane.server.drives.plan import CardSpec
-from controlplane.server.drives.saved import DRIVES_FILE
+from controlplane.server.drives.saved import DRIVES_FILE, load_drives, saved_cards
 from controlplane.server.drives.unused import MarkDrives, UnusedDrives
 from controlplane.server.errors import OpenerLostError, ServerError
 from controlplane.server.host_directory import adopt_idle_directory, heartbeat, refuse_other_host
@@ -135,6 +137,7 @@ def serve(  # noqa: PLR0913
     ] = None,
     discard_blocks: Annotated[str | None, discard_blocks_option()] = None,
     memory_tier: Annotated[str | None, memory_tier_option("AKV_CONFIG_MEMORY_TIER_SIZE")] = None,
+    max_age: Annotated[str | None, max_age_option()] = None,
     trust_volume: Annotated[
         bool,
         typer.Option(
@@ -304,10 +307,13 @@ def serve(  # noqa: PLR0913
     exit_on_stop(EXIT_INTERRUPTED if validate_config or prepare or force else 0)
     paths = ServerPaths.inside(directory) if directory else default_paths()
     user = _user(user_name) if user_name else None
+    # The option has read the variable. An empty one would turn off the gateway's remembered limit.
+    os.environ.pop(MAX_AGE_VARIABLE, None)
     given = {
         "metrics": metrics,
         "thread_pool_size": workers,
         "memory_tier_size": memory_tier,
+        "max_age": max_age,
         "namespace_secrets": str(namespace_secrets.absolute()) if namespace_secrets else None,
         "allow_plain_tcp": allow_plain_tcp or None,
     }
@@ -349,7 +355,11 @@ def serve(  # noqa: PLR0913
     # The supervisor of an automatic server has none of the engine's surroundings, so `akv run` decides.
     unattended = not prepare and (unattended or (is_unattended() and not automatic))
     tokens = [token.strip() for token in (discard_blocks or "").split(",")]
-    request = DriveRequest(usable, capacity, drives_per_card, serial_seed, trust_volume, tokens, unattended)
+    limit = chosen.get("max_age", max_age)  # `chosen` is empty if a cluster host's gateway.yaml is invalid.
+    seconds = None if limit is None else parse_max_age(limit)
+    request = DriveRequest(
+        usable, capacity, drives_per_card, serial_seed, trust_volume, tokens, unattended, seconds
+    )
 
     def planner() -> StartPlanner:
         if (prepare or cluster_dir) and not named_drives and not (paths.state / DRIVES_FILE).exists():
@@ -468,7 +478,7 @@ def _run_server(
             # Check the settings first, because `choose` may save a list or a size that empties a card.
             baseline = Baseline.before_start(paths, options.group, options.settings)
             require_runnable(options.source.file, options.settings, baseline)
-        plan = StartPlan([], options)
+        plan = StartPlan([], replace(options, max_age=load_drives(paths.state).max_age))
         with _tolerate_failure("Starting without cards", when=cards_are_optional):
             plan = choose()
         on_start = require_a_card if automatic else announce
@@ -509,7 +519,7 @@ def _check_drives_fit_settings(
             f"{origin} names other cards, so the gateway would not use the drives; omit the drives, or add "
             "the drives to the cluster with the installer"
         )
-    if not options.mode.runs_cards and (options.paths.state / DRIVES_FILE).exists():
+    if not options.mode.runs_cards and saved_cards(options.paths.state):
         log.warning("The drives of the last run are unused, because the gateway uses only other cards")
 
 

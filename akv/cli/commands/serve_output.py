@@ -15,11 +15,13 @@ from akv.cli.launch.memory_tier import describe_memory_tier
 from controlplane.base.programs import python_module
 from controlplane.base.units import format_bytes
 from controlplane.gateway.server_paths import ServerPaths, default_paths, user_paths
+from controlplane.model.max_age import format_max_age
 from controlplane.server.components import Server
 from controlplane.server.drives.plan import CardSpec
 from controlplane.server.drives.unused_file import describe_unused_file
 from controlplane.server.errors import ServerError
 from controlplane.server.gateway import Gateway
+from controlplane.server.health.alarms import UNEXPIRED_REMEDY, UNEXPIRED_TEXT
 from controlplane.server.health.checks import check_socket
 from controlplane.server.health.encryption import check_encryption
 from controlplane.server.health.snapshot import Snapshot
@@ -60,6 +62,8 @@ def announce(server: Server, snapshot: Snapshot) -> None:
             print(f"  Drive: {drive.name}  {drive.text}")
     if snapshot.gateway and snapshot.gateway.memory_tier:
         print(f"Memory:  {describe_memory_tier(snapshot.gateway.memory_tier)}")
+    if server.options.max_age:
+        print(f"Max age: {format_max_age(server.options.max_age)} (until a start with --max-age off)")
     _print_network(server, snapshot)
     _print_notes(server)
     if server.endpoint.address:
@@ -91,6 +95,8 @@ def _print_notes(server: Server) -> None:
         print(f"Note:    {server.clears.given_up.text}; {server.clears.given_up.remedy}")
     if change := server.options.unconfirmed:
         print(f"Note:    This start omits a change that would discard {change.loss}. {change.advice}")
+    for path in server.options.unexpired_drives:
+        print(f"Note:    {path}: {UNEXPIRED_TEXT}; {UNEXPIRED_REMEDY}")
 
 
 def require_a_card(_server: Server, snapshot: Snapshot) -> None:

@@ -13,6 +13,8 @@ from clustercli.output import escape_document
 from clustercli.render.traffic import Document
 from controlplane.base.units import format_bytes
 from controlplane.gateway.server_paths import DIRECTORY_VARIABLE, ServerPaths, default_paths
+from controlplane.model.max_age import format_max_age
+from controlplane.server.drives.saved import load_drives
 from controlplane.server.errors import ServerError
 from controlplane.server.stopped_cache import StoredDrive, default_directories, find_drives, lock_stopped
 
@@ -36,7 +38,8 @@ def _document(directories: Sequence[ServerPaths]) -> Document | None:
             if drives := find_drives(paths):
                 is_own = paths == directories[0]
                 documents = [drive_document(drive) for drive in drives]
-                caches.append({"directory": str(paths.state), "own": is_own, "drives": documents})
+                cache = {"directory": str(paths.state), "own": is_own, "drives": documents}
+                caches.append(cache | {"max_age_seconds": load_drives(paths.state).max_age or None})
     return {"health": "stopped", "caches": caches}
 
 
@@ -58,6 +61,9 @@ def _text(status: Document) -> str:
             f"{title} in {cache['directory']}:",
             *(f"  {drive_text(drive)}" for drive in cache["drives"]),
         ]
+        if seconds := cache["max_age_seconds"]:
+            limit = format_max_age(seconds)
+            lines.append(f"Max age: {limit}, but expired blocks stay on the drives until the next start")
         lines.append(f"To remove it: {remove_command(cache['directory'])}")
         sections.append("\n".join(lines))
     if not status["caches"]:

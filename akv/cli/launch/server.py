@@ -9,13 +9,15 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from akv.cli.launch.gateway_socket import GatewayChoice, paths_of, warn_if_unreachable
+from akv.cli.launch.max_age import NO_GATEWAY, require_max_age
 from akv.cli.launch.memory_tier import configured_memory_tier, describe_memory_tier, fetch_memory_tier
 from controlplane.base.programs import python_module
 from controlplane.base.units import format_bytes
 from controlplane.gateway.server_paths import ServerPaths, default_paths
+from controlplane.model.max_age import format_max_age
 from controlplane.server.automatic.client import ensure_server, join_server
 from controlplane.server.drives.plan import CARD_FILE, CardSpec
-from controlplane.server.drives.saved import saved_cards
+from controlplane.server.drives.saved import load_drives, saved_cards
 from controlplane.server.drives.unused_file import describe_unused_file
 from controlplane.server.errors import ServerError
 from controlplane.server.unattended import is_unattended
@@ -30,12 +32,14 @@ class CacheSpace:
         capacity: The value of `--capacity`, in bytes.
         tokens: The value of `--discard-blocks`.
         memory_tier: The value of `--memory-tier`.
+        max_age: The value of `--max-age`.
     """
 
     drives: Sequence[Path]
     capacity: int | None
     tokens: str | None = None
     memory_tier: str | None = None
+    max_age: str | None = None
 
     @property
     def is_given(self) -> bool:
@@ -43,11 +47,15 @@ class CacheSpace:
         return bool(self.drives or self.capacity)
 
 
-def provide_gateway(choice: GatewayChoice, space: CacheSpace) -> None:
+def provide_gateway(choice: GatewayChoice, space: CacheSpace) -> Path:
     """Start or join an automatic server if the engine needs one, and warn if the gateway is unreachable.
 
+    Returns:
+        The socket for the engine.
+
     Raises:
-        ServerError: The server cannot start, or the existing server has other drives than `space`.
+        ServerError: The server cannot start, or the existing server has other drives than `space`, or keeps
+            blocks for longer.
     """
     gateway, may_start = choice
     paths = paths_of(gateway)
@@ -55,9 +63,16 @@ def provide_gateway(choice: GatewayChoice, space: CacheSpace) -> None:
         join_server(paths)
     elif _ensure_server(paths, space):
         _print_location(paths)
-        if tier := fetch_memory_tier(paths):
-            print(f"akv: memory: {describe_memory_tier(tier)}", file=sys.stderr)
-        return
+        _print_limits(paths)
+        return gateway
+    try:
+        require_max_age(gateway, space.max_age)
+    except ServerError as error:
+        if not is_unattended():
+            raise
+        # A restart of the service would not help, and the engine must not store its blocks there.
+        print(f"akv: warning: nothing is cached, because {error}", file=sys.stderr)
+        return NO_GATEWAY
     if space.is_given:
         try:
             _compare_with_server(paths, space)
@@ -72,6 +87,7 @@ def provide_gateway(choice: GatewayChoice, space: CacheSpace) -> None:
             file=sys.stderr,
         )
     warn_if_unreachable(gateway)
+    return gateway
 
 
 def _ensure_server(paths: ServerPaths, space: CacheSpace) -> bool:
@@ -80,6 +96,8 @@ def _ensure_server(paths: ServerPaths, space: CacheSpace) -> bool:
         options.append(f"--capacity={space.capacity}")
     if space.memory_tier:
         options.append(f"--memory-tier={space.memory_tier}")
+    if space.max_age:
+        options.append(f"--max-age={space.max_age}")
     if space.tokens:
         options.append(f"--discard-blocks={space.tokens}")
     if is_unattended():
@@ -100,6 +118,13 @@ def _print_location(paths: ServerPaths) -> None:
     )
     if note := describe_unused_file(paths.state, cards):
         print(f"akv: {note}", file=sys.stderr)
+
+
+def _print_limits(paths: ServerPaths) -> None:
+    if tier := fetch_memory_tier(paths):
+        print(f"akv: memory: {describe_memory_tier(tier)}", file=sys.stderr)
+    if max_age := load_drives(paths.state).max_age:
+        print(f"akv: maximum age: {format_max_age(max_age)}, until --max-age off", file=sys.stderr)
 
 
 def _compare_with_server(paths: ServerPaths, space: CacheSpace) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from clustercli.render.health import fill, notices
+from clustercli.render.max_age import max_age_texts
 from clustercli.render.traffic import (
     Document,
     backlog_text,
@@ -55,6 +56,8 @@ def _summary(status: Document, cards: list[Document]) -> Iterator[str]:
     serving = [card for card in cards if card["serving"]]
     yield _row("Space:", _fill(serving) if serving or not cards else "no card is in service")
     yield _row("Memory:", _memory_tier(status["memory_tier"]))
+    if status["max_age"]:
+        yield _row("Max age:", "; ".join(max_age_texts(status["max_age"])))
     if traffic := status["traffic"]:
         models = ", ".join(traffic["models"])
         yield _row("Engines:", f"{traffic['engines']} ({models})" if traffic["engines"] else "none connected")

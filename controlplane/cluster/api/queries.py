@@ -8,12 +8,14 @@ from collections.abc import Iterable
 from dataclasses import asdict, replace
 
 from akv.v1 import cluster_pb2
+
 from controlplane.base.addresses import HostPort
 from controlplane.base.backoff import Deadline
 from controlplane.base.logging import LogRateLimiter, get_logger
 from controlplane.base.request_errors import InvalidRequest, Unavailable
 from controlplane.cluster.api.gateway_reports import GatewayReports
 from controlplane.cluster.cards.admin import DEFAULT_NUM_DBS, card_problems
+from controlplane.cluster.cards.usage import CardUsageReader
 from controlplane.cluster.etcd.connection import EtcdConnection, require_cluster
 from controlplane.cluster.etcd.member_file import Membership
 from controlplane.cluster.membership import peer_client
@@ -37,7 +39,6 @@ from controlplane.etcd.events import read_events
 from controlplane.etcd.membership import Member, list_members
 from controlplane.etcd.pki_records import NAMES_PREFIX, read_names
 from controlplane.health.gateway_alarms import gateway_alarms, gateway_version_alarms
-from controlplane.health.wear import WearMonitor
 from controlplane.model.alarm_names import ClusterAlarm
 from controlplane.model.alarms import Alarm
 from controlplane.model.cards import CardRecord, ClusterSnapshot, Health, HealthRecord, HostRecord
@@ -69,9 +70,9 @@ class ClusterQueries:
         monitor: QuorumMonitor,
         host_credentials: HostCredentials,
         reports: GatewayReports,
-        wear: WearMonitor,
+        usage: CardUsageReader,
     ) -> None:
-        self._wear = wear
+        self._usage = usage
         self._reports = reports
         self._credentials = host_credentials
         self._monitor = monitor
@@ -150,7 +151,7 @@ class ClusterQueries:
             faults = {serial: summary.gateways for serial, summary in reports.card_faults.items()}
             serials = [entry.serial for entry in state.snapshot.registry]
             alarms += gateway_alarms(serials, faults)
-            alarms += self._wear.alarms(serials, time.time())
+            alarms += self._usage.alarms(serials)
             alarms += namespace_alarms(state.snapshot)
             client = self._connection.client
             try:

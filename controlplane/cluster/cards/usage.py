@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+import time
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 
 from akv.v1 import cluster_pb2 as pb
+
 from controlplane.base.backoff import Deadline
 from controlplane.base.request_errors import Unavailable
 from controlplane.cluster.etcd.connection import EtcdConnection, require_cluster
 from controlplane.cluster.membership.local import LocalMember
 from controlplane.etcd.errors import StoreError
+from controlplane.health.block_age import overdue_alarms
 from controlplane.health.identify import CardIdentifier, IdentifyError
 from controlplane.health.usage import identify_card, read_usage
 from controlplane.health.wear import WearMonitor
+from controlplane.model.alarms import Alarm
 from controlplane.model.cards import CardRecord
 
 MAX_AGE_SECONDS = 10.0
@@ -52,6 +56,13 @@ class CardUsageReader:
                 self._cached = pb.GetCardUsageResponse(cards=cards)
                 self._fresh = Deadline(MAX_AGE_SECONDS)
             return self._cached
+
+    def alarms(self, serials: Collection[str]) -> Iterator[Alarm]:
+        """Yield the alarms that follow from the readings of these cards so far. No card is asked."""
+        yield from self._wear.alarms(serials, time.time())
+        for card in self._cached.cards:
+            if card.xdp_serial in serials and card.HasField("age"):
+                yield from overdue_alarms(card.xdp_serial, card.age)
 
     async def _read_card(self, card: CardRecord) -> pb.CardUsage:
         return await read_usage(self._identifier, self._wear, card.xdp_serial, card.nqn, card.paths)

@@ -59,6 +59,7 @@ class Contents:
     watermark: int = 0
     fits_rdma: bool = True
     growth_limit: int | None = None
+    max_age: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum, auto
 from pathlib import Path
 
@@ -72,6 +72,7 @@ class Cause(Enum):
     REPAIR = auto()
     DRIVES = auto()
     LAYOUT = auto()
+    UNKNOWN_AGE = auto()
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +108,7 @@ def stored_cards(saved: DriveList, found: Inventory) -> Iterator[StoredCard]:
     for card in saved.cards:
         if len(awaited := _awaited_drives(card, found)) == len(card.drives):
             guess = Contents(serial=card.serial, width=len(card.drives), capacity=card.drive_capacity)
-            yield StoredCard(guess, {}, awaited, card)
+            yield StoredCard(replace(guess, max_age=saved.max_age), {}, awaited, card)
 
 
 def dropped_drives(saved: DriveList, planned: DriveList, found: Inventory) -> tuple[int, ...]:
@@ -150,8 +151,20 @@ def _loss_of(stored: StoredCard, saved: DriveList, planned: DriveList, condition
         cause = Cause.REPAIR if stored.listed and _is_repair(saved, planned) else Cause.DRIVES
         paths = ", ".join(sorted(str(drive.path) for drive in card.drives))
         return Loss(stored, cause, f"their card would change to {paths}")
-    reason = _layout_change(stored, card, conditions)
-    return Loss(stored, Cause.LAYOUT, reason) if reason else None
+    return _loss_in_place(stored, card, planned, conditions)
+
+
+def _loss_in_place(
+    stored: StoredCard, card: CardSpec, planned: DriveList, conditions: Conditions
+) -> Loss | None:
+    """Return the loss of a card that keeps its drives."""
+    if reason := _layout_change(stored, card, conditions):
+        return Loss(stored, Cause.LAYOUT, reason)
+    if planned.max_age and not stored.label.max_age:
+        return Loss(
+            stored, Cause.UNKNOWN_AGE, "their card has run without --max-age, so their age is unknown"
+        )
+    return None
 
 
 def _lacks_clears(label: Contents, saved: DriveList, conditions: Conditions) -> bool:

@@ -20,8 +20,10 @@ from controlplane.server.drives.plan import CARD_FILE, CardSpec, Drive
 from controlplane.server.errors import ServerError
 
 DRIVES_FILE = "drives.json"
-# Version 1 has only the fields `drives_per_card` and `cards`.
-DRIVES_VERSION = 2
+# Version 1 has only the fields `drives_per_card` and `cards`, and version 2 lacks `max_age`.
+DRIVES_VERSION = 3
+# An earlier release may serve a list without a maximum age, and refuses a list whose limit it would ignore.
+_VERSION_WITHOUT_MAX_AGE = 2
 _MAX_EARLIER_PATHS = 64
 
 
@@ -37,6 +39,7 @@ class DriveList:
         lost_clears: The format numbers of cards that have seen a clear which the server lacks. The watermark
             cannot show that any more once a later clear has raised it.
         earlier: The paths of the drives that have left the list, latest first. They may still hold blocks.
+        max_age: The maximum age of blocks in seconds, or 0. A start that specifies none keeps it.
     """
 
     drives_per_card: int
@@ -46,6 +49,7 @@ class DriveList:
     discarded: tuple[int, ...] = ()
     lost_clears: tuple[int, ...] = ()
     earlier: tuple[Path, ...] = ()
+    max_age: int = 0
     version: int = 1
 
     @property
@@ -77,8 +81,10 @@ def load_drives(state: Path, *, strict: bool = False) -> DriveList:
 
 
 def save_drives(state: Path, drives: DriveList) -> None:
-    """Save the list durably, in this release's version. Raises OSError if the file cannot be written."""
-    content = _FILE_FORMAT.dump_json(replace(drives, version=DRIVES_VERSION), indent=2)
+    """Save the list durably. Raises OSError if the file cannot be written."""
+    version = DRIVES_VERSION if drives.max_age else _VERSION_WITHOUT_MAX_AGE
+    omitted = None if drives.max_age else {"max_age"}
+    content = _FILE_FORMAT.dump_json(replace(drives, version=version), indent=2, exclude=omitted)
     with suppress(FileNotFoundError):
         if (state / DRIVES_FILE).read_bytes() == content:
             return

@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterator
 from dataclasses import replace
 
 from controlplane.gateway.reporter import lasting_fault
+from controlplane.health.block_age import overdue_alarms
 from controlplane.health.gateway_alarms import gateway_alarms
 from controlplane.model.alarm_names import CardAlarm, ServerAlarm
 from controlplane.model.alarms import SLOW, Alarm, drive_alarms
@@ -14,6 +15,8 @@ from controlplane.server.health.snapshot import CardState, GatewayState, Snapsho
 
 NOT_CACHING = "no card is in service, so nothing is cached"
 LOG_REMEDY = "see the log of akv serve"
+UNEXPIRED_TEXT = "no running card uses this drive, so its blocks outlive the maximum age"
+UNEXPIRED_REMEDY = "delete the file, or erase the device with `blkdiscard -z`, and then restart the server"
 _DRIVE_REMEDY = (
     "check the drive and `dmesg`; to replace the drive, give akv serve or the installer the new list"
 )
@@ -31,6 +34,8 @@ def list_alarms(snapshot: Snapshot) -> list[Alarm]:
     for path, reason in snapshot.unavailable_drives.items():
         remedy = "once it works, delete this pod"
         alarms.append(Alarm("warning", CardAlarm.DRIVE_UNUSED, str(path), reason, remedy))
+    for name in snapshot.unexpired_drives:
+        alarms.append(Alarm("warning", ServerAlarm.UNEXPIRED_DRIVE, name, UNEXPIRED_TEXT, UNEXPIRED_REMEDY))
     explained = {card.serial for card in snapshot.cards if card.problem}
     if snapshot.sharing is not None:
         alarms += sharing_alarms(snapshot.host, snapshot.sharing, snapshot.connections)
@@ -62,6 +67,8 @@ def _card_alarms(card: CardState) -> Iterator[Alarm]:
     if card.problem:
         remedy = _DRIVE_REMEDY if any(drive.failed for drive in card.drives) else LOG_REMEDY
         yield Alarm("warning", CardAlarm.SICK, card.serial, card.problem, remedy)
+    if age := card.age:
+        yield from overdue_alarms(card.serial, age)
     for drive in card.drives:
         if drive.warning:
             [alarm] = drive_alarms(card.serial, [drive.warning])

@@ -45,6 +45,7 @@ class _Collector:
             yield from _card_metrics(self.snapshot.cards)
             yield from _drive_metrics(self.snapshot)
             yield from self.snapshot.listing.collect()
+        yield from _age_metrics(self.snapshot)
         if self.snapshot.peer_read_bytes:
             yield _peer_metric(self.snapshot.peer_read_bytes)
 
@@ -79,6 +80,25 @@ def _card_metrics(cards: Sequence[CardState]) -> Iterator[Metric]:
             if card.stats is not None:
                 family.add_metric([card.serial], card.stats[key])
         yield family
+
+
+def _age_metrics(snapshot: Snapshot) -> Iterator[Metric]:
+    limits = GaugeMetricFamily(
+        "akv_max_age_seconds",
+        "The maximum age that a card (by serial) or the `memory` tier enforces. Absent without a limit.",
+        labels=["place"],
+    )
+    oldest = GaugeMetricFamily(
+        "akv_oldest_block_seconds",
+        "Age of the oldest block that is not yet erased there, or 0. Absent without a limit.",
+        labels=["place"],
+    )
+    tier = snapshot.gateway.memory_tier if snapshot.gateway else None
+    for place, age in (("memory", tier), *((card.serial, card.age) for card in snapshot.cards)):
+        if age is not None and age.max_age_seconds:
+            limits.add_metric([place], age.max_age_seconds)
+            oldest.add_metric([place], age.oldest_block_seconds)
+    yield from (limits, oldest)
 
 
 def _drive_metrics(snapshot: Snapshot) -> Iterator[Metric]:

@@ -15,7 +15,7 @@ from controlplane.health.card_cli import ListedCard
 from controlplane.health.card_metrics import Reading
 from controlplane.health.gateway_alarms import gateway_version_alarms
 from controlplane.model.alarm_names import ServerAlarm
-from controlplane.model.alarms import DRIVE_FAILED, Alarm, change_alarm
+from controlplane.model.alarms import DRIVE_FAILED, NO_MAX_AGE, Alarm, change_alarm
 from controlplane.server.card import Card
 from controlplane.server.child import Child
 from controlplane.server.components import Server
@@ -71,8 +71,17 @@ async def observe(server: Server) -> Snapshot:
         sharing,
         server.peer_reads.by_host(),
         starting,
+        _unexpired_drives(server, cards),
         tenant_bytes=server.tenant_space.used,
     )
+
+
+def _unexpired_drives(server: Server, cards: Sequence[CardState]) -> list[str]:
+    names = list(map(str, server.options.unexpired_drives))
+    if server.options.max_age:
+        drives = (drive for card in cards for drive in card.drives)
+        names += (drive.path for drive in drives if drive.state in ("failed", "unused"))
+    return names
 
 
 def _not_failed(server: Server, states: Sequence[CardState]) -> list[str]:
@@ -126,7 +135,8 @@ async def _observe_card(card: Card, reading: Reading) -> CardState:
 
 def _connection_problem(card: CardState, gateway: GatewayState) -> str | None:
     connection = next((entry for entry in gateway.cards if entry.serial == card.serial), None)
-    if connection is not None and connection.active:
+    # A card without the gateway's maximum age works, and the gateway's alarm about it has the fix.
+    if connection is not None and (connection.active or connection.fault == NO_MAX_AGE):
         return None
     fault = connection.fault if connection is not None and connection.fault else "not connected"
     return f"the gateway cannot use the card ({fault})"

@@ -5,8 +5,17 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from akv.v1.dataplane_pb2 import CardStatus
+
 from controlplane.model.alarm_names import CardAlarm, PeerAlarm
-from controlplane.model.alarms import AUTH_FAILED, SLOW, TLS_FAILED, TLS_REMEDY, Alarm
+from controlplane.model.alarms import (
+    AUTH_FAILED,
+    MAX_AGE_REMEDY,
+    NO_MAX_AGE,
+    SLOW,
+    TLS_FAILED,
+    TLS_REMEDY,
+    Alarm,
+)
 from controlplane.model.nvme import MAX_CARD_LIMIT
 from controlplane.server.health.snapshot import SharingState
 from controlplane.server.peers.joining import PRUNE_ADVICE
@@ -94,6 +103,8 @@ def _card_alarms(peer: Peer, connections: Sequence[CardStatus]) -> Iterator[Alar
 def _unreachable_remedy(peer: Peer, connection: CardStatus) -> str:
     if connection.fault == TLS_FAILED:
         return TLS_REMEDY
+    if connection.fault == NO_MAX_AGE:
+        return MAX_AGE_REMEDY
     if connection.fault == AUTH_FAILED:
         return (
             "check that no other process answers at the card's address, and that nothing alters the traffic"

@@ -7,10 +7,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from akv.v1 import cache_pb2, dataplane_pb2
+from akv.v1 import cache_pb2, cluster_pb2, dataplane_pb2
+
 from controlplane.gateway.metrics import GatewayStatus
+from controlplane.health.block_age import AgeReport
 from controlplane.health.card_metrics import CardCollector
-from controlplane.model.alarms import Alarm
+from controlplane.model.alarms import NO_MAX_AGE, Alarm
 from controlplane.server.card import DriveState
 from controlplane.server.peers.table import Peer
 
@@ -28,6 +30,12 @@ class CardState:
     problem: str | None
     stats: Mapping[str, Any] | None
     drives: Sequence[DriveState]
+
+    @property
+    def age(self) -> cluster_pb2.CardAge | None:
+        """None if the card does not answer, or has no maximum age."""
+        report = self.stats.get("age") if self.stats else None
+        return AgeReport(**report).message() if report else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,6 +86,7 @@ class Snapshot:
         sharing: None unless the server runs with `--peers`.
         peer_read_bytes: The bytes that clients have read from current and former peers, by host name.
         starting: While the server or its gateway starts, the serials and processes that have not failed.
+        unexpired_drives: The drives whose blocks no running card erases, if the server has a maximum age.
         tenant_bytes: The space of each tenant on the server's own cards, by full name.
     """
 
@@ -90,6 +99,7 @@ class Snapshot:
     sharing: SharingState | None = None
     peer_read_bytes: Mapping[str, int] = field(default_factory=dict)
     starting: Sequence[str] = ()
+    unexpired_drives: Sequence[str] = ()
     tenant_bytes: Mapping[str, int] = field(default_factory=dict)
 
     @property
@@ -99,12 +109,18 @@ class Snapshot:
 
     @property
     def is_ready(self) -> bool:
-        """Like `is_serving`, but independent of peers, so that servers can start in any order."""
+        """Like `is_serving`, but independent of peers, so that servers can start in any order.
+
+        A server is also ready while its first maximum age is unconfirmed. A rolling update then reaches every
+        server, and one further update can carry all of their tokens.
+        """
+        serving = {card.serial for card in self.cards if not card.problem}
+        if any(card.fault == NO_MAX_AGE and card.serial in serving for card in self.connections):
+            return True
         if self.sharing is None:
             return self.is_serving
         if not self.cards:
             return self.gateway is not None and not self.gateway.problems
-        serving = {card.serial for card in self.cards if not card.problem}
         return any(card.active and card.serial in serving for card in self.connections)
 
     @property

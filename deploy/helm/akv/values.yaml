@@ -18,6 +18,9 @@ allowPlainTcp: false
 # Tokens that confirm a change that discards blocks, such as a lower capacity. Each server or storage pod logs its
 # own. See "Confirm a change that discards blocks" in docs/guide/kubernetes.md.
 discardBlocks: []
+# Erase every block within this time, such as 24h, 90m or 7d. Give every release that shares the cards the same value.
+# Servers and storage pods remember the limit until it is `off`. A first limit on used drives needs discardBlocks.
+maxAge: ""
 
 # Defaults for every pod. To replace one for a workload, set the same key in `server`, `storage` or `engine`.
 # A workload's `env` is merged by name instead. Each of these sections also takes `initContainers`.

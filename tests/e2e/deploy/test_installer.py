@@ -13,6 +13,7 @@ import yaml
 from controlplane.base.files import MARKER
 from controlplane.cluster.settings import load_settings
 from controlplane.fleet.agent.settings import AgentConfig
+from controlplane.server.drives.saved import load_drives
 from tests.support.installer import CONFIG, VENV, files, install, on_machine, run
 from tests.support.paths import REPO_ROOT
 from tests.support.server_drives import drive_file
@@ -242,6 +243,14 @@ def test_card_options_are_checked_and_kept(root: Path, tmp_path: Path) -> None:
     merged = run(*common, "--drives-per-card", "8").stdout
     assert merged.count("Card:") == 1
     assert "nothing to do" not in merged
+
+
+def test_max_age_is_kept_until_it_is_off(root: Path, tmp_path: Path) -> None:
+    common = ("--root", root, "--venv", VENV)
+    run(*common, "--capacity", "16M", drive_file(tmp_path / "a"))
+    for options, seconds in ((["--max-age", "90m"], 5400), ([], 5400), (["--max-age", "off"], 0)):
+        assert ("nothing to do" in run(*common, *options).stdout) == (not options)
+        assert load_drives(root / "var/lib/akv").max_age == seconds
 
 
 def plain_tcp_environment(root: Path, unit: str) -> dict[str, str]:
@@ -508,6 +517,8 @@ def test_stale_marker_does_not_cover_the_data_of_another_user(root: Path) -> Non
         (["--card-secret", "/dev/null"], 2, "holds no secret"),
         (["--drain-seconds", "2m"], 2, "from 0 to 3600"),
         (["--discard-blocks", "yes"], 2, "is not a token"),
+        (["--max-age", "24", "/dev/nvme1n1"], 2, "is not a duration"),
+        (["--max-age", "24h"], 2, "requires drives"),
         (["--purge"], 2, "requires uninstall"),
         (["--venv", "/v", "--from", "/f"], 2, "mutually exclusive"),
     ],

@@ -6,9 +6,9 @@ import re
 from typing import Any
 
 import pytest
-
 from akv.v1 import cache_pb2, pki_pb2
 from akv.v1 import cluster_pb2 as pb
+
 from clustercli.commands.pki import pki_document
 from clustercli.output import to_document
 from clustercli.render import cluster as render_cluster
@@ -67,7 +67,7 @@ DOCUMENTS: dict[str, dict[str, Any]] = {
                 cache_pb2.ConnectedGateway(
                     capacity=cache_pb2.GatewayCapacity(),
                     unencrypted_paths=["a"],
-                    memory_tier=cache_pb2.MemoryTier(),
+                    memory_tier=cache_pb2.MemoryTier(oldest_block_seconds=1),
                     control_version=cache_pb2.Version(),
                     dataplane_version=cache_pb2.Version(),
                 )
@@ -80,7 +80,9 @@ DOCUMENTS: dict[str, dict[str, Any]] = {
         pb.GetCardUsageResponse(
             cards=[
                 pb.CardUsage(
-                    eviction=pb.CardEviction(idle_seconds=1), wear=pb.CardWear(dwpd=1, amplification=1)
+                    eviction=pb.CardEviction(idle_seconds=1),
+                    wear=pb.CardWear(dwpd=1, amplification=1),
+                    age=pb.CardAge(oldest_block_seconds=1),
                 )
             ]
         ),
@@ -137,6 +139,10 @@ TYPES = {
     **dict.fromkeys(("missed_blocks", "parts", "drives"), "object"),
     **dict.fromkeys(("engines", "unlisted_engine_groups"), "int"),
     "engine_groups": "list of object",
+    "age": "object",
+    "max_age_seconds": "int",
+    "oldest_block_seconds": "float",
+    "erase_error": "str",
     "namespace": "str",
     **dict.fromkeys(("workers", "cores", "host_cores"), "int"),
     **dict.fromkeys(("capacity", "control_version", "dataplane_version"), "object"),

@@ -25,6 +25,9 @@ hugepages_size: {{ include "akv.dataplane.hugepageBytes" . }}
 {{- if .Values.gateway.namespaceSecrets }}
 namespace_secrets: /etc/akv/namespaces/secrets.yaml
 {{- end }}
+{{- with include "akv.maxAge" . }}
+max_age: {{ quote . }}
+{{- end }}
 {{ include "akv.credentials.config" . }}
 {{- if .Values.storageDevices }}
 storage_devices: {{ toJson .Values.storageDevices }}

@@ -112,10 +112,27 @@ dnsPolicy: ClusterFirstWithHostNet
 {{- end }}
 {{- end }}
 
+{{/* The value maxAge, or nothing if it is unset. YAML reads an unquoted `off` as false. */}}
+{{- define "akv.maxAge" -}}
+{{- $text := get .Values "maxAge" | toString }}
+{{- if has $text (list "off" "false") }}off
+{{- else if $text }}
+{{- $unit := get (dict "s" 1 "m" 60 "h" 3600 "d" 86400) (regexFind ".$" $text) | default 0 }}
+{{- $seconds := mulf (regexFind "^[0-9.]+" $text | float64) $unit }}
+{{- if not (and (regexMatch `^[0-9]{1,9}(\.[0-9]{1,3})?[smhd]$` $text) (ge $seconds 1.0) (le $seconds 315360000.0)) }}
+{{- fail (printf "maxAge %s is not a duration from 1s to 3650d; write a number with s, m, h or d, such as 24h, or off" $text) }}
+{{- end }}
+{{- $text }}
+{{- end }}
+{{- end }}
+
 {{/* The options that every `akv serve` of the release gets, in the DaemonSet and in the storage pods. */}}
 {{- define "akv.serve.releaseOptions" -}}
 {{- if .Values.allowPlainTcp }}
 - --allow-plain-tcp
+{{- end }}
+{{- with include "akv.maxAge" . }}
+- --max-age={{ . }}
 {{- end }}
 {{- with .Values.discardBlocks }}
 - --discard-blocks={{ join "," . }}

@@ -16,6 +16,9 @@ each key in isolation.
 {{- if hasKey $config "allow_plain_tcp" }}
 {{- fail "gateway.config.allow_plain_tcp is set by the chart; use the value allowPlainTcp" }}
 {{- end }}
+{{- if hasKey $values.gateway.config "max_age" }}
+{{- fail "gateway.config.max_age would not reach the storage pods; use the value maxAge" }}
+{{- end }}
 {{- if and $config.cluster_hostname (eq (get $config "cluster_security") "insecure-loopback") }}
 {{- fail "gateway.config.cluster_security must be mtls in a pod; remove it" }}
 {{- end }}
