@@ -268,6 +268,11 @@ def _fields(message: Message) -> dict[str, object]:
     return {field.name: getattr(message, field.name) for field in message.DESCRIPTOR.fields}
 
 
+def _memory_tier(tier: pb.MemoryTier) -> dict[str, object]:
+    oldest = tier.oldest_block_seconds if tier.HasField("oldest_block_seconds") else None
+    return _fields(tier) | {"oldest_block_seconds": oldest}
+
+
 def _engine_state(state: pb.EngineState) -> dict[str, object]:
     return _fields(state) | {"changes": list(map(_fields, state.changes))}
 
@@ -290,7 +295,7 @@ def _parse(request: pb.ReportGatewayRequest) -> GatewayReport:
         "status_age_seconds": request.status_age_seconds,
         "sample_id": request.traffic.id,
         "capacity": _fields(request.capacity),
-        "memory_tier": _fields(request.memory_tier) if request.HasField("memory_tier") else None,
+        "memory_tier": _memory_tier(request.memory_tier) if request.HasField("memory_tier") else None,
         "versions": {
             "control": _version(request.control_version),
             "dataplane": _version(request.dataplane_version),

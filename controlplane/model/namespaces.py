@@ -65,7 +65,7 @@ class MemoryTier:
     backlog_bytes: int
     off_reason: Annotated[str, Field(pattern="^[ -~]{0,256}$")]
     max_age_seconds: int = 0
-    oldest_block_seconds: Annotated[float, Field(ge=0, le=1e12)] = 0.0
+    oldest_block_seconds: Annotated[float, Field(ge=0, le=1e12)] | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -63,7 +63,7 @@ def provide_gateway(choice: GatewayChoice, space: CacheSpace) -> Path:
         join_server(paths)
     elif _ensure_server(paths, space):
         _print_location(paths)
-        _print_limits(paths)
+        _print_limits(paths, space)
         return gateway
     try:
         require_max_age(gateway, space.max_age)
@@ -120,11 +120,13 @@ def _print_location(paths: ServerPaths) -> None:
         print(f"akv: {note}", file=sys.stderr)
 
 
-def _print_limits(paths: ServerPaths) -> None:
+def _print_limits(paths: ServerPaths, space: CacheSpace) -> None:
     if tier := fetch_memory_tier(paths):
         print(f"akv: memory: {describe_memory_tier(tier)}", file=sys.stderr)
     if max_age := load_drives(paths.state).max_age:
         print(f"akv: maximum age: {format_max_age(max_age)}, until --max-age off", file=sys.stderr)
+    elif space.max_age not in (None, "off"):
+        print("akv: warning: nothing is cached until --discard-blocks confirms --max-age", file=sys.stderr)
 
 
 def _compare_with_server(paths: ServerPaths, space: CacheSpace) -> None:

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Annotated, Literal
 
-from pydantic import AfterValidator, BeforeValidator, Field
+from pydantic import AfterValidator, BeforeValidator, Field, PlainSerializer
 from pydantic_settings import SettingsConfigDict
 
 from controlplane.base.addresses import (
@@ -28,7 +28,7 @@ from controlplane.base.config.settings import Section
 from controlplane.base.logging import LogFormat, LogLevel
 from controlplane.base.units import parse_bytes
 from controlplane.gateway.throughput import MAX_DEFAULT_WORKERS, workers_for_links, workers_for_memory
-from controlplane.model.max_age import parse_max_age
+from controlplane.model.max_age import format_max_age, parse_max_age
 from controlplane.model.namespace_names import check_own_name
 from controlplane.model.nvme import MAX_CARD_LIMIT, Nqn, Serial, is_uuid
 from controlplane.security.cluster_client import ClusterClientSettings
@@ -342,8 +342,9 @@ class GatewayConfig(ClusterClientSettings):
         "kernel can take the tier's pages back. The tier is outside `memory_limit`, and outside the shares "
         "into which `akv serve` divides its cgroup's limit.",
     )
-    max_age: Annotated[int, BeforeValidator(parse_max_age)] = Field(
-        default=0,
+    max_age: Annotated[int, BeforeValidator(parse_max_age), PlainSerializer(format_max_age)] = Field(
+        default="off",
+        validate_default=True,
         description="Time after which blocks leave the memory tier, such as `24h`, `90m` or `7d`, or `off`. "
         "The gateway then uses only cards that enforce this limit or a shorter one. `akv serve` also gives "
         "the limit to its cards, and remembers it until it is `off`.",

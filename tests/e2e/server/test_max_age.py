@@ -179,7 +179,10 @@ def test_automatic_server_asks_once_and_remembers_the_limit(user: ServerUser) ->
     run_job(user, SMALL, *STORE)
     output, errors = run_job(user, LONG, *COUNT)
     assert output == ""
-    assert run_job(user, LONG, token_in(errors), *COUNT)[0] == "0"
+    token = token_in(errors)
+    _, errors = run_job(user, LONG, sys.executable, "-c", "pass", environment=UNATTENDED)
+    assert (token_in(errors), "nothing is cached" in errors) == (token, True)
+    assert run_job(user, LONG, token, *COUNT)[0] == "0"
     output, errors = run_job(user, *STORE)
     stored_at = time.monotonic()
     assert (output, "maximum age: 1h" in errors) == (str(BLOCKS), True)
