@@ -262,6 +262,11 @@ class Dataplane:
         Call this about once a second, because it also starts a search for reclaimed pages.
         """
 
+    @property
+    def max_age(self) -> int:
+        """The setting `max_age` in seconds, or 0 without a limit."""
+    def memory_tier_oldest_age(self) -> float | None:
+        """Return the age of the memory tier's oldest value in seconds, or None without values or a limit."""
     def start_memory_keeper(self) -> None:
         """Start the process that frees this process's memory after its exit. Call this once, before `start`.
 

@@ -148,6 +148,8 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
                 used_bytes=counters.get("memory_tier_bytes", 0),
                 backlog_bytes=counters.get("backlog_bytes", 0),
                 off_reason=self._memory_tier_off_reason or "",
+                max_age_seconds=self._dataplane.max_age,
+                oldest_block_seconds=self._dataplane.memory_tier_oldest_age(),
             ),
             namespace_states=[
                 dataplane_pb2.NamespaceState(

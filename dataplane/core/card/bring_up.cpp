@@ -33,6 +33,20 @@ std::uint64_t max_transfer_bytes(const nvme::IdentifyController& id, const nvme:
   return std::min<std::uint64_t>(bytes, nvme::kMaxKeyedBytes & ~4095U);  // whole pages
 }
 
+// Such a card is not read either, because it could return a block that is older than `max_age`. A card's
+// limit changes only with a restart, which ends the connection.
+std::optional<std::string> age_refusal(const nvme::AgeReport& card, std::chrono::seconds max_age) {
+  const auto limit_ms = static_cast<std::uint64_t>(to_milliseconds(max_age));
+  if (limit_ms == 0 || (card.has_limit() && card.limit_ms <= limit_ms)) return std::nullopt;
+  const std::string kept = card.has_limit()
+                               ? "keeps blocks for " + std::to_string(card.limit_ms / 1000) + " s"
+                               : "enforces no maximum age";
+  return "the card " + kept + ", so this gateway, whose max_age is " + std::to_string(max_age.count()) +
+         " s, neither stores on it nor reads it; give the card the same --max-age, which only a software "
+         "card "
+         "supports";
+}
+
 }  // namespace
 
 nvme::ConnectData make_connect_data(const Identity& identity, std::uint16_t cntlid) {
@@ -261,10 +275,14 @@ NextStep BringUp::on_kv_namespace() {
   found.used_bytes = id.nuse;
   found.eviction = id.eviction;
   found.wear = id.wear;
+  found.age = id.age;
   found.max_value_bytes =
       static_cast<std::uint32_t>(std::min<std::uint64_t>(format.value_max_bytes, info_.max_transfer_bytes));
   const bool usable = format.key_max_bytes >= nvme::kKvKeyMaxBytes && found.max_value_bytes > 0;
   if (!is_card() || !usable) return next_namespace();
+  if (auto refusal = age_refusal(id.age, config_.max_age))
+    return fail(CardFault::no_max_age, *std::move(refusal));
+  if (id.age.has_limit()) info_.age = id.age;
   info_.nsid = found.nsid;
   info_.capacity_bytes = found.capacity_bytes;
   info_.used_bytes = found.used_bytes;

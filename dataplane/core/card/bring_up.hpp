@@ -44,7 +44,8 @@ struct BringUpConfig {
   Target target{Target::card};
   std::uint32_t keep_alive_ms{0};  // 0 disables keep-alive
   std::uint32_t queue_depth{0};
-  std::uint16_t queues{0};  // I/O queues to request; may be 0
+  std::uint16_t queues{0};          // I/O queues to request; may be 0
+  std::chrono::seconds max_age{0};  // see NvmeCardConfig
 };
 
 struct NamespaceInfo {
@@ -56,6 +57,7 @@ struct NamespaceInfo {
   std::uint32_t max_value_bytes{0};  // within the controller's transfer limit
   nvme::EvictionReport eviction{};   // valid only if its signature matches
   nvme::WearReport wear{};           // valid only if its signature matches
+  nvme::AgeReport age{};             // valid only if it has a limit
 };
 
 // Identify data of a subsystem. Non-printable bytes in strings are replaced with '?'.
@@ -83,6 +85,7 @@ struct ControllerInfo {
   std::uint16_t queues{0};              // I/O queues allocated, at most the number requested
   std::uint16_t aborts{1};              // concurrent Abort commands allowed (ACL + 1)
   std::optional<nvme::LocalOffer> local_offer{};
+  nvme::AgeReport age{};
 };
 
 // Connects to a controller, enables it, identifies it and its namespaces, and negotiates I/O queues. The

@@ -37,6 +37,8 @@ namespace akv::card {
   X(strikes, "strikes", "Consecutive command timeouts.")                                             \
   X(eviction_age_ms, "eviction_age_ms", "Mean time for which evicted blocks had been unused.")       \
   X(since_eviction_ms, "since_eviction_ms", "Time since the card last evicted a block.")             \
+  X(max_age_ms, "max_age_ms", "Maximum age that the card enforces.")                                 \
+  X(oldest_age_ms, "oldest_age_ms", "Age of the oldest block that the card has not erased.")         \
   X(drive_written, "drive_written_bytes_total", "Bytes that the card wrote to its drive.")           \
   X(drive_stored, "drive_stored_bytes_total", "Bytes that all gateways stored on the card.")         \
   X(amplification_milli, "write_amplification_milli", "Bytes written per byte stored, so far.")      \
@@ -93,10 +95,12 @@ inline void accumulate(CardMetrics& sums, const CardCounters& counters) noexcept
     sums.lookup_latency[i] += counters.lookup_latency[i].get();
 }
 
-// Returns false for a capacity, usage, eviction or wear metric that the card has not reported.
+// Returns false for a capacity, usage, eviction, age or wear metric that the card has not reported.
 [[nodiscard]] inline bool is_known(const CardMetrics& values, const CardMetricInfo& metric) noexcept {
   if (metric.value == &CardMetrics::eviction_age_ms || metric.value == &CardMetrics::since_eviction_ms)
     return values.eviction_age_ms != 0;
+  if (metric.value == &CardMetrics::max_age_ms || metric.value == &CardMetrics::oldest_age_ms)
+    return values.max_age_ms != 0;
   if (metric.value == &CardMetrics::drive_bytes) return values.drive_bytes != 0;
   if (metric.value == &CardMetrics::amplification_milli) return values.drive_stored != 0;
   if (metric.value == &CardMetrics::drive_written || metric.value == &CardMetrics::drive_stored ||

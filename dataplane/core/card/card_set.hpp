@@ -283,6 +283,8 @@ struct NvmeCardConfig {
   SharedSecret dhchap_secret;
   std::string dhchap_ctrl_secret;
   bool allow_plain_tcp{false};
+  // Unless this is 0, only cards that enforce this limit or a shorter one are connected.
+  std::chrono::seconds max_age{0};
   std::shared_ptr<const NamespaceNotices> notices{std::make_shared<NamespaceNotices>()};
   int fence{-1};  // write end of the fence pipe (see DriveReader); -1 disables local reads and writes
 };

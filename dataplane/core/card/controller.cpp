@@ -94,7 +94,8 @@ void Controller::connect() {
   bring_up_ = std::make_unique<BringUp>(
       card_.identity, BringUpConfig{.keep_alive_ms = kato_ms(config_),
                                     .queue_depth = config_.queue_depth,
-                                    .queues = static_cast<std::uint16_t>(card_.workers.size())});
+                                    .queues = static_cast<std::uint16_t>(card_.workers.size()),
+                                    .max_age = config_.max_age});
   try {
     address_ = path_.address.address();
     admin_ = transport::make_admin_queue_pair(card_.queue_pair_factory(), reactor_,
@@ -245,6 +246,8 @@ void Controller::go_live() {
   card_.capacity_bytes.store(bring_up_->info().capacity_bytes);
   card_.used_bytes.store(bring_up_->info().used_bytes);
   card_.max_value_bytes.store(bring_up_->info().max_value_bytes);
+  card_.max_age_ms.store(bring_up_->info().age.limit_ms);
+  card_.oldest_age_ms.store(bring_up_->info().age.oldest_ms);
   path_.probation_until.store(live_since_ + probation_.get());
   path_.protection.store(protection_of(*admin_, *address_));
   path_.live_attempt.store(attempt_);
@@ -367,6 +370,7 @@ void Controller::on_usage(nvme::Status status) {
   // counter decrease.
   if (card_.first_live_path() != &path_) return;
   card_.used_bytes.store(usage_.nuse);
+  if (usage_.age.has_limit()) card_.oldest_age_ms.store(usage_.age.oldest_ms);
   if (bring_up_->info().local_offer) card_.lacks_locks.store(usage_.offer.lacks_locks != 0);
   using Report = nvme::EvictionReport;
   const Report& eviction = usage_.eviction;

@@ -67,6 +67,11 @@ bool Dispatcher::send_next(std::uint64_t& prepared) noexcept {
     reject_(index, too_large ? IoStatus::too_large : IoStatus::withdrawn);
     return true;
   }
+  const std::uint64_t age_ms = age_ms_of(*tracker.request);
+  if (age_ms != 0 && age_ms >= info_->age.served_ms) {
+    reject_(index, IoStatus::expired);
+    return true;
+  }
   if (trackers_.sent() >= info_->queue_depth) return false;
   const std::uint64_t ahead = trackers_.bytes_on_wire();
   if (ahead > 0 && ahead + tracker.bytes > card_.config->max_inflight_bytes) return false;
@@ -74,7 +79,7 @@ bool Dispatcher::send_next(std::uint64_t& prepared) noexcept {
   const bool uses_r2t =
       store && !local_path_.may_write(tracker) && queue_pair_->reads_data_later(tracker.bytes);
   if (store && !uses_r2t) tracker.request->sending();
-  if (!stage(tracker) || !submit(index)) {
+  if (!stage(tracker) || !submit(index, age_ms)) {
     reject_(index, IoStatus::error);
     return true;
   }
@@ -102,8 +107,14 @@ bool Dispatcher::stage(Tracker& tracker) noexcept {
   return true;
 }
 
-bool Dispatcher::submit(std::uint32_t index) noexcept {
-  transport::Command command = command_for(trackers_[index], info_->nsid);
+// Returns the age to tell the card, which is 0 for a new value and for any command but a Store.
+std::uint64_t Dispatcher::age_ms_of(const IoRequest& request) const noexcept {
+  if (card_.config->max_age.count() == 0 || request.op != IoOp::store || !request.accepted) return 0;
+  return static_cast<std::uint64_t>(to_milliseconds(boot_now() - *request.accepted)) + 1;
+}
+
+bool Dispatcher::submit(std::uint32_t index, std::uint64_t age_ms) noexcept {
+  transport::Command command = command_for(trackers_[index], info_->nsid, age_ms);
   local_path_.prepare(trackers_[index], command);
   return queue_pair_->submit(command, index);
 }

@@ -37,7 +37,8 @@ class Dispatcher {
   void dispatch_later() noexcept;
   [[nodiscard]] bool send_next(std::uint64_t& prepared) noexcept;
   [[nodiscard]] bool stage(Tracker& tracker) noexcept;
-  [[nodiscard]] bool submit(std::uint32_t index) noexcept;
+  [[nodiscard]] std::uint64_t age_ms_of(const IoRequest& request) const noexcept;
+  [[nodiscard]] bool submit(std::uint32_t index, std::uint64_t age_ms) noexcept;
   [[nodiscard]] bool flush_then_prepare(const Tracker& tracker) noexcept;
 
   NvmeCard& card_;

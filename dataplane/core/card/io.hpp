@@ -10,6 +10,7 @@
 #include <optional>
 #include <span>
 
+#include "base/boot_clock.hpp"
 #include "base/shared_location.hpp"
 
 namespace akv::card {
@@ -30,6 +31,7 @@ enum class IoStatus : std::uint8_t {
   disconnected,  // the connection closed before the completion
   withdrawn,     // not sent, because IoRequest::withdrawn() was true
   source_lost,   // store: the `shared` memory changed, shrank or stalled while the card copied it
+  expired,       // store: not sent, because the card would no longer serve a value of this age
   error,         // any other NVMe status, in nvme_status
 };
 
@@ -38,6 +40,8 @@ struct IoResult {
   std::uint16_t nvme_status{0};  // status field of the completion without the phase bit
   std::uint32_t value_size{0};   // retrieve: the stored value's full size in bytes (may exceed the buffer)
   bool unchecked{false};         // retrieve: the card may have skipped its checksum
+  // Retrieve only, if the gateway has a maximum age: when the value's age began.
+  std::optional<BootTime> accepted{};
 };
 
 // One command. The caller keeps the request and its buffers alive until released().
@@ -64,6 +68,8 @@ struct IoRequest {
   bool fenced{false};
   // Store only: the location of the last vector of `data`, if a card on this host may copy it from there.
   std::optional<SharedLocation> shared{};
+  // Store only: when the value's age began, unless it begins now. Ignored without a maximum age.
+  std::optional<BootTime> accepted{};
   std::chrono::nanoseconds queued_for{0};  // time that the caller waited for queue capacity, for metrics
 
   // Returns the total length of `data`.

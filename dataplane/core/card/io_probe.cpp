@@ -10,6 +10,7 @@
 
 #include "base/bytes.hpp"
 #include "base/crc32c.hpp"
+#include "base/erasure.hpp"
 #include "nvme/kv.hpp"
 #include "nvme/status.hpp"
 
@@ -157,6 +158,7 @@ void IoProbe::Lane::clean_up(const ProbeResult& result) {
 }
 
 void IoProbe::Lane::end(ProbeResult result) {
+  erase_used_buffer(std::as_writable_bytes(std::span(words_)));  // See read_any_value().
   words_ = std::vector<std::uint64_t>();
   probe_.advance(*this, result);
 }

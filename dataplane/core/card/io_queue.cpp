@@ -11,6 +11,7 @@
 #include "card/nvme_card.hpp"
 #include "card/nvme_path.hpp"
 #include "nvme/status.hpp"
+#include "nvme/value_age.hpp"
 
 namespace akv::card {
 namespace {
@@ -31,6 +32,11 @@ transport::QueuePairConfig transport_config(const NvmePath& path, const QueuePar
           .data_digest = config.data_digest,
           .authentication = path.authentication(),
           .tls = params.tls};
+}
+
+// The card has measured the age at some time after the command was sent, so the result is never too late.
+BootTime accepted_at(const Tracker& tracker, const transport::Response& response) noexcept {
+  return boot_now() - (monotonic_now() - tracker.sent_at) - nvme::retrieved_age(response.cqe);
 }
 
 }  // namespace
@@ -150,10 +156,12 @@ void NvmeIoQueue::on_response(std::uint32_t tag, const transport::Response& resp
     local_path_.release(tag, untrack(tag));
   } else {
     deadlines_.on_answered();
-    const IoResult result = to_result(tracker, response, local_path_.is_unchecked(*tracker.request));
+    IoResult result = to_result(tracker, response, local_path_.is_unchecked(*tracker.request));
     if (result.status == IoStatus::ok) {
       tracker.staged.copy_back(*tracker.request,
                                tracker.request->op == IoOp::list ? tracker.bytes : result.value_size);
+      if (card_.config->max_age.count() != 0 && tracker.request->op == IoOp::retrieve)
+        result.accepted = accepted_at(tracker, response);
     }
     monitor_.on_answered(tracker, result);
     outcomes_.on_answered(tracker, response, result);

@@ -52,13 +52,14 @@ CommandKind kind_of(IoOp op) noexcept {
   return op == IoOp::store || op == IoOp::remove ? CommandKind::write : CommandKind::lookup;
 }
 
-transport::Command command_for(const Tracker& tracker, std::uint32_t nsid) noexcept {
+transport::Command command_for(const Tracker& tracker, std::uint32_t nsid, std::uint64_t age_ms) noexcept {
   const IoRequest& request = *tracker.request;
   nvme::KvCommand kv;
   kv.opcode = opcode_of(request.op);
   kv.key = {request.key, request.key_bytes};
   if (request.op == IoOp::store) kv.options = request.store_options;
   if (request.counts_as_read) kv.options = nvme::kExistAsRead;
+  kv.age_ms = age_ms;
   transport::Command command;
   if (request.op == IoOp::store || request.op == IoOp::retrieve || request.op == IoOp::list) {
     kv.size = tracker.bytes;

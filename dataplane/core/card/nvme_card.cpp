@@ -216,6 +216,8 @@ CardSnapshot NvmeCard::snapshot() const {
     snapshot.fault = recent_fault.at(monotonic_now());
     snapshot.eviction_age_ms = eviction_age_ms.load();
     snapshot.since_eviction_ms = since_eviction_ms.load();
+    snapshot.max_age_ms = max_age_ms.load();
+    snapshot.oldest_age_ms = oldest_age_ms.load();
     snapshot.rated_dwpd_milli = rated_dwpd_milli.load();
     snapshot.drive_bytes = drive_bytes.load();
     snapshot.drive_stored = drive_stored.load();

@@ -88,6 +88,8 @@ class NvmeCard : public std::enable_shared_from_this<NvmeCard> {
   std::atomic<std::uint64_t> drive_bytes{0};
   std::atomic<std::uint64_t> drive_written{0};
   std::atomic<std::uint64_t> drive_stored{0};
+  std::atomic<std::uint64_t> max_age_ms{0};  // 0 unless the card enforces a limit
+  std::atomic<std::uint64_t> oldest_age_ms{0};
   std::atomic<std::uint32_t> detached_reads{0};  // see IoRequest::detached()
   RecentFault recent_fault;
   RecentValueSize recent_value_size;

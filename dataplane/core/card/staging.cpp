@@ -8,6 +8,8 @@
 #include <system_error>
 #include <utility>
 
+#include "base/erasure.hpp"
+
 namespace akv::card {
 namespace {
 
@@ -89,6 +91,7 @@ std::unique_ptr<DmaMemory> Staging::acquire(std::size_t bytes) {
 
 void Staging::release(StagedData staged) {
   if (staged.buffer == nullptr) return;
+  erase_used_buffer(staged.buffer->bytes().first(staged.copied));
   const std::size_t size = staged.buffer->bytes().size();
   // Empty the pool when it overflows. The limit is large enough for all data in flight, so a full pool
   // contains buffer sizes that are no longer in use.

@@ -11,6 +11,7 @@
 #include <new>
 #include <system_error>
 
+#include "base/erasure.hpp"
 #include "base/helper_thread.hpp"
 #include "drive/volume.hpp"
 #include "nvme/local_io.hpp"
@@ -52,6 +53,7 @@ int read_through_copy(int drive, const DriveQueue::Io& io) noexcept {
     std::memcpy(vector.iov_base, rest.data(), length);
     rest = rest.subspan(length);
   }
+  erase_used_buffer({static_cast<std::byte*>(copy.get()), bytes});
   return result;
 }
 

@@ -118,6 +118,7 @@ std::unique_ptr<card::CardSet> Dataplane::make_cards() {
   cards.dhchap_secret = config_.dhchap_secret;
   cards.dhchap_ctrl_secret = config_.dhchap_ctrl_secret;
   cards.allow_plain_tcp = config_.allow_plain_tcp;
+  cards.max_age = config_.limits.max_age;
   cards.io_timeout = config_.limits.io_timeout;
   cards.path_timeout = std::min(cards.path_timeout, cards.io_timeout / 4);
   cards.io_timeout_strikes = config_.io_timeout_strikes;

@@ -110,6 +110,11 @@ class Dataplane {
   void set_memory_tier_size(std::uint64_t bytes, std::uint64_t max_reserve) const {
     if (shared_.memory_tier != nullptr) shared_.memory_tier->set_capacity(bytes, max_reserve);
   }
+  [[nodiscard]] std::chrono::seconds max_age() const noexcept { return shared_.limits.max_age; }
+  // See memory::Tier::oldest_age().
+  [[nodiscard]] std::optional<std::chrono::duration<double>> memory_tier_oldest_age() const {
+    return shared_.memory_tier != nullptr ? shared_.memory_tier->oldest_age() : std::nullopt;
+  }
   // See gateway::start_memory_keeper().
   void start_memory_keeper() const;
   // Sets the secret for new connections to cards. Existing connections stay open.

@@ -8,6 +8,7 @@
 #include <bit>
 #include <system_error>
 #include <thread>
+#include <utility>
 
 #include "base/process_memory.hpp"
 
@@ -86,16 +87,8 @@ std::vector<PagePool::Piece> PagePool::take(std::size_t bytes) {
 }
 
 void PagePool::give_back(std::span<const Piece> pieces) {
-  for (const Piece& piece : pieces) {
-    const bool is_reclaimed = !is_resident(piece.bytes);
-    const Blocks blocks = blocks_of(piece);
-    const std::lock_guard lock(mutex_);
-    const HugePage& page = *piece.page;
-    used_bytes_ -= piece.bytes.size();
-    update(piece.page, {.busy = page.busy & ~blocks,
-                        .free = page.free | blocks,
-                        .is_draining = page.is_draining || is_reclaimed});
-  }
+  for (const Piece& piece : pieces)
+    set_free(piece, /*held_value=*/true);
 }
 
 bool PagePool::drop_reclaimed_run() {
@@ -145,6 +138,7 @@ bool PagePool::grow(std::uint64_t bytes) {
 // The longest runs go first, so that as few huge pages as possible have to drain.
 bool PagePool::shrink(std::uint64_t bytes) {
   std::vector<Piece> pieces;
+  std::vector<Piece> unerased;
   while (pieces.size() < pages_per_call()) {
     const std::lock_guard lock(mutex_);
     if (to_release_.empty()) {
@@ -157,7 +151,9 @@ bool PagePool::shrink(std::uint64_t bytes) {
     const Extent run = extent_of(page->start, longest_run(page->free));
     const Blocks blocks = blocks_of(pieces.emplace_back(Piece{run, page}));
     update(page, {.busy = page->busy | blocks, .free = page->free & ~blocks, .is_draining = true});
+    if ((page->unerased & blocks) != 0) unerased.push_back(pieces.back());
   }
+  in_parallel(unerased, erase_pages);  // The kernel zeroes a page only when it hands the page out again.
   in_parallel(pieces, release_pages);
   for (const Piece& piece : pieces) {
     exclude_from_heap(-static_cast<std::int64_t>(piece.bytes.size()));
@@ -166,6 +162,42 @@ bool PagePool::shrink(std::uint64_t bytes) {
     update(piece.page, {.busy = page.busy & ~blocks_of(piece), .free = page.free, .is_draining = true});
   }
   return !pieces.empty();
+}
+
+bool PagePool::erase() {
+  if (!erases_) return false;
+  std::vector<Piece> pieces;
+  std::size_t pages = 0;
+  for (; pages < pages_per_call(); ++pages) {
+    const std::lock_guard lock(mutex_);
+    if (to_erase_.empty()) break;
+    const auto page = to_erase_.front();
+    to_erase_.pop_front();
+    const Blocks blocks = std::exchange(page->unerased, 0) & page->free;
+    for (Blocks left = blocks; left != 0; left &= ~blocks_of(pieces.back()))
+      pieces.push_back({extent_of(page->start, longest_run(left)), page});
+    update(page,
+           {.busy = page->busy | blocks, .free = page->free & ~blocks, .is_draining = page->is_draining});
+  }
+  in_parallel(pieces, erase_pages);
+  for (const Piece& piece : pieces)
+    set_free(piece, /*held_value=*/false);
+  return pages != 0;
+}
+
+void PagePool::set_free(const Piece& piece, bool held_value) {
+  const bool is_reclaimed = !is_resident(piece.bytes);
+  const Blocks blocks = blocks_of(piece);
+  const std::lock_guard lock(mutex_);
+  HugePage& page = *piece.page;
+  if (held_value) used_bytes_ -= piece.bytes.size();
+  if (held_value && erases_) {
+    if (page.unerased == 0) to_erase_.push_back(piece.page);
+    page.unerased |= blocks;
+  }
+  update(piece.page, {.busy = page.busy & ~blocks,
+                      .free = page.free | blocks,
+                      .is_draining = page.is_draining || is_reclaimed});
 }
 
 PagePool::HugePages& PagePool::list_of(const HugePage& page) noexcept {

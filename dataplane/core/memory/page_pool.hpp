@@ -5,6 +5,7 @@
 #include <atomic>
 #include <cstddef>
 #include <cstdint>
+#include <deque>
 #include <list>
 #include <mutex>
 #include <span>
@@ -32,7 +33,10 @@ inline constexpr std::size_t kBlocksPerHugePage = kHugePageBytes / kBlockBytes;
 // of reused, and only when all are gone is it faulted in again. An earlier fault would give zeroed pages to
 // values that the kernel has reclaimed, and is_resident() could no longer detect their loss.
 //
-// Thread-safe, but only one thread may call grow() and shrink().
+// A pool that erases zeroes freed blocks in erase(), or before it releases them. They stay ready meanwhile,
+// so no fill waits for that, but the owner of new blocks must overwrite all of their bytes.
+//
+// Thread-safe, but only one thread may call grow(), shrink() and erase().
 class PagePool {
   using Blocks = std::uint32_t;  // one bit for each block of a huge page
   struct HugePage {
@@ -40,6 +44,7 @@ class PagePool {
     Blocks busy{0};  // blocks of values, and blocks that are being faulted in or released
     Blocks free{0};  // the other blocks that may have pages
     bool is_draining{false};
+    Blocks unerased{0};  // freed since erase() last saw this page, even if taken again
   };
   using HugePages = std::list<HugePage>;
 
@@ -50,8 +55,8 @@ class PagePool {
     HugePages::iterator page;
   };
 
-  // grow() and shrink() use up to `threads` threads, which exist only during the call.
-  explicit PagePool(std::size_t threads = 1) : threads_(threads) {}
+  // grow(), shrink() and erase() use up to `threads` threads, which exist only during the call.
+  explicit PagePool(std::size_t threads = 1, bool erases = false) : erases_(erases), threads_(threads) {}
   ~PagePool();
   PagePool(const PagePool&) = delete;
   PagePool& operator=(const PagePool&) = delete;
@@ -63,12 +68,15 @@ class PagePool {
   // Checks the longest run of ready blocks. Returns true if the kernel had reclaimed it.
   [[nodiscard]] bool drop_reclaimed_run();
 
-  // One call of these two methods moves a bounded amount, and returns false if it moved nothing.
+  // One call of these three methods moves a bounded amount, and returns false if it moved nothing.
   // Makes whole huge pages ready, up to `bytes`.
   bool grow(std::uint64_t bytes);
   // Releases the free blocks of draining huge pages, and `bytes` of ready blocks.
   bool shrink(std::uint64_t bytes);
+  // Zeroes the blocks that were freed first.
+  bool erase();
 
+  [[nodiscard]] bool erases() const noexcept { return erases_; }
   [[nodiscard]] std::uint64_t used_bytes() const noexcept { return used_bytes_; }
   [[nodiscard]] std::uint64_t ready_bytes() const noexcept { return ready_bytes_; }
   // Returns the sum of both, which separate reads would get wrong during a take() or a give_back().
@@ -81,11 +89,14 @@ class PagePool {
   [[nodiscard]] HugePages& best_fit(std::size_t blocks) noexcept;
   void update(HugePages::iterator page, HugePage state) noexcept;
 
+  void set_free(const Piece& piece, bool held_value);
   [[nodiscard]] bool add_mapping();
   [[nodiscard]] std::size_t pages_per_call() const noexcept;
   void in_parallel(std::span<const Piece> pieces, void (*work)(Extent));
 
-  // Only grow() and shrink() use these members, so they need no lock.
+  const bool erases_;
+
+  // Only grow(), shrink() and erase() use these members, so they need no lock.
   std::size_t threads_;
   NumaPlacement numa_;
   std::vector<Extent> mappings_;
@@ -94,8 +105,9 @@ class PagePool {
 
   std::mutex mutex_;
   std::array<HugePages, kBlocksPerHugePage + 1> by_ready_run_;
-  HugePages to_release_;  // draining, with free blocks
-  HugePages cold_;        // without any pages
+  HugePages to_release_;                      // draining, with free blocks
+  HugePages cold_;                            // without any pages
+  std::deque<HugePages::iterator> to_erase_;  // each page with `unerased` blocks, once
   std::atomic<std::uint64_t> used_bytes_{0};
   std::atomic<std::uint64_t> ready_bytes_{0};
   std::atomic<std::uint64_t> held_bytes_{0};

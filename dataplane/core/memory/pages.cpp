@@ -60,6 +60,18 @@ void release_pages(Extent extent) noexcept {
   advise(extent, MADV_DONTNEED);
 }
 
+void erase_pages(Extent extent) noexcept {
+  if (is_resident(extent)) {
+    std::memset(extent.data(), 0, extent.size());
+    return mark_reclaimable(extent);
+  }
+  for (std::size_t offset = 0; offset < extent.size(); offset += page_size()) {
+    const Extent page = extent.subspan(offset, page_size());
+    if (is_resident(page)) std::memset(page.data(), 0, page.size());
+  }
+  release_pages(extent);  // A page that is not resident may be in swap.
+}
+
 bool is_resident(Extent extent) noexcept {
   std::array<unsigned char, kHugePageBytes / kMinPageBytes> flags;
   // If the call fails, assume that the pages exist. The checksum of a read still detects their loss.

@@ -23,6 +23,9 @@ void fault_in(Extent extent) noexcept;
 // Returns the pages of `extent`, which lies within one huge page, to the kernel.
 void release_pages(Extent extent) noexcept;
 
+// Overwrites `extent`, which lies within one huge page, with zeros. Faults no page in.
+void erase_pages(Extent extent) noexcept;
+
 // Returns false if the kernel has reclaimed a page of `extent`, which lies within one huge page.
 [[nodiscard]] bool is_resident(Extent extent) noexcept;
 

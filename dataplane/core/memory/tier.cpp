@@ -24,6 +24,10 @@ constexpr std::uint64_t kMaxReserveBytes = std::uint64_t{32} << 30U;
 constexpr std::size_t kValuesPerCheck = 256;
 constexpr std::size_t kBucketsPerCheck = 65536;
 constexpr int kEvictionsPerStep = 256;
+// A tier with a lifetime looks for expired values and freed blocks this often.
+constexpr std::chrono::milliseconds kEraseInterval{100};
+// A fill uses either a freed block or a new page, so erasing must be able to outpace the page faults.
+constexpr int kErasuresPerStep = 8;
 constexpr std::uint64_t kTypicalValueBytes = std::uint64_t{1} << 20U;
 // With huge pages, this many threads are faster than a GPU's link.
 constexpr std::size_t kMaxThreads = 16;
@@ -55,11 +59,13 @@ Tier::Claim::~Claim() {
 }
 
 // An orphan is still useful here, because a card or the engine itself may have its parent.
-Tier::Tier(std::atomic<std::uint64_t>& reclaimed_bytes, std::size_t threads, std::uint64_t host_bytes)
+Tier::Tier(std::atomic<std::uint64_t>& reclaimed_bytes, std::size_t threads, std::uint64_t host_bytes,
+           std::chrono::milliseconds lifetime)
     : reclaimed_bytes_(reclaimed_bytes),
-      pool_(std::min(threads, kMaxThreads)),
+      pool_(std::min(threads, kMaxThreads), /*erases=*/lifetime.count() != 0),
       values_(host_bytes / kTypicalValueBytes),
-      policy_(host_bytes / kTypicalValueBytes, kDefaultShareTimeout, EvictionPolicy::Orphans::keep) {
+      policy_(host_bytes / kTypicalValueBytes, kDefaultShareTimeout, EvictionPolicy::Orphans::keep),
+      ages_(lifetime) {
   // Not even the smallest values cause a rehash, which would stall all workers.
   values_.max_load_factor(float{kTypicalValueBytes / kBlockBytes});
   thread_ = std::thread([this] { run(); });
@@ -88,7 +94,7 @@ std::shared_ptr<const Value> Tier::find(const kv::CardKey& key, Use use) {
   if (demand_ == 0) expect_values();
   std::unique_lock lock(mutex_);
   const auto found = values_.find(key);
-  if (found == values_.end()) return nullptr;
+  if (found == values_.end() || ages_.has_expired(*found->second.value)) return nullptr;
   if (found->second.handle != EvictionPolicy::kNone) policy_.touch(found->second.handle, use, policy_time());
   std::shared_ptr<const Value> value = found->second.value;
   lock.unlock();
@@ -125,9 +131,15 @@ void Tier::insert(const Claim& claim, std::shared_ptr<const Value> value) {
   const kv::Envelope& envelope = value->envelope;
   const Lineage lineage{
       .namespace_id = envelope.namespace_id, .parent = envelope.link.parent, .flags = envelope.link.flags};
+  std::shared_ptr<const Value> replaced;
   const std::lock_guard lock(mutex_);
   const kv::CardKey& key = claim.position_->first;
-  if (!claim.is_valid_ || values_.contains(key)) return;
+  if (!claim.is_valid_) return;
+  if (const auto found = values_.find(key); found != values_.end()) {
+    if (!ages_.is_limited() || found->second.value->accepted >= value->accepted) return;
+    replaced = remove(key);
+  }
+  ages_.add(key, *value);
   const auto handle = policy_.insert({key, sizeof key}, lineage, value->allocated_bytes(), policy_time());
   values_.emplace(key, Stored{std::move(value), handle});
 }
@@ -163,7 +175,13 @@ std::shared_ptr<const Value> Tier::remove(const kv::CardKey& key) {
   const auto node = values_.extract(key);
   if (!node) return nullptr;
   if (node.mapped().handle != EvictionPolicy::kNone) policy_.erase(node.mapped().handle);
+  ages_.remove(key, node.mapped().value);
   return node.mapped().value;
+}
+
+std::optional<std::chrono::nanoseconds> Tier::oldest_age() {
+  const std::lock_guard lock(mutex_);
+  return ages_.oldest_age();
 }
 
 std::uint64_t Tier::installed_bytes() noexcept {
@@ -206,7 +224,19 @@ bool Tier::evict() {
 }
 
 void Tier::wake() {
-  if (!has_work_.exchange(true)) has_work_.notify_one();
+  if (has_work_.exchange(true)) return;
+  const std::lock_guard lock(wake_mutex_);
+  woken_.notify_one();
+}
+
+void Tier::wait_for_work() {
+  std::unique_lock lock(wake_mutex_);
+  const auto has_work = [this] { return has_work_.load(); };
+  if (ages_.is_limited()) {
+    woken_.wait_for(lock, kEraseInterval, has_work);
+  } else {
+    woken_.wait(lock, has_work);
+  }
 }
 
 // Reclaimed values go first, so that a lower capacity evicts as few intact values as possible.
@@ -222,9 +252,12 @@ void Tier::run() {
     }
     if (found_reclaimed) must_check_pages_ = true;
     bool is_busy = found_reclaimed || evict_excess();
+    is_busy |= expire();
+    for (int step = 0; step < kErasuresPerStep && pool_.erase(); ++step)
+      is_busy = true;
     is_busy |= shrink();
     is_busy |= pool_.grow(wanted_growth());
-    if (!is_busy) has_work_.wait(false);
+    if (!is_busy) wait_for_work();
   }
 }
 
@@ -271,6 +304,25 @@ bool Tier::evict_excess() {
   while (evicted < kEvictionsPerStep && used_bytes() > value_limit() && evict())
     ++evicted;
   return evicted != 0;
+}
+
+bool Tier::expire() {
+  if (!ages_.is_limited()) return false;
+  int expired = 0;
+  for (; expired < kEvictionsPerStep; ++expired) {
+    std::shared_ptr<const Value> removed;
+    const std::lock_guard lock(mutex_);
+    const std::optional<kv::CardKey> key = ages_.next_expired();
+    if (!key) break;
+    removed = remove(*key);
+  }
+  std::unique_lock lock(mutex_);
+  const std::vector<std::weak_ptr<const Value>> referenced = ages_.take_expired_references();
+  lock.unlock();
+  for (const auto& reference : referenced) {
+    if (const auto value = reference.lock()) value->erase();
+  }
+  return expired != 0;
 }
 
 // Keeps the slack while values are still to be evicted, so that the fills go on. The reserve may exceed its

@@ -2,6 +2,8 @@
 #pragma once
 
 #include <atomic>
+#include <chrono>
+#include <condition_variable>
 #include <cstddef>
 #include <cstdint>
 #include <map>
@@ -14,6 +16,7 @@
 
 #include "eviction/eviction_policy.hpp"
 #include "kv/keys.hpp"
+#include "memory/age_index.hpp"
 #include "memory/page_pool.hpp"
 #include "memory/value.hpp"
 
@@ -22,8 +25,9 @@ namespace akv::memory {
 // Holds values under their card keys. A card key depends on the namespace's secret and generation, so a
 // clear or a new secret makes the values unreachable, as on a card.
 //
-// The tier's own thread does all slow work: it faults pages in ahead of the fills, follows the capacity, and
-// finds the values that the kernel has reclaimed. Thread-safe. No Value or Claim may outlive the tier.
+// The tier's own thread does all slow work: it faults pages in ahead of the fills, follows the capacity,
+// finds the values that the kernel has reclaimed, and erases values. Thread-safe. No Value or Claim may
+// outlive the tier.
 class Tier {
  public:
   using Use = EvictionPolicy::Use;
@@ -49,8 +53,11 @@ class Tier {
 
   // The capacity starts at 0. Adds the size of each value that the kernel took to `reclaimed_bytes`. Up to
   // `threads` threads fault pages in. `host_bytes` sizes the hash tables. Throws std::system_error.
+  //
+  // Unless `lifetime` is 0, a value is absent that long after Value::accepted, and the tier zeroes the bytes
+  // of every value soon after it has expired or left.
   explicit Tier(std::atomic<std::uint64_t>& reclaimed_bytes, std::size_t threads = 1,
-                std::uint64_t host_bytes = installed_bytes());
+                std::uint64_t host_bytes = installed_bytes(), std::chrono::milliseconds lifetime = {});
   ~Tier();
   Tier(const Tier&) = delete;
   Tier& operator=(const Tier&) = delete;
@@ -70,7 +77,8 @@ class Tier {
   // Returns memory for a new value, and evicts other values if necessary. Never waits for a page fault, but
   // returns null if too few pages are ready.
   [[nodiscard]] std::shared_ptr<Value> allocate(std::size_t bytes);
-  // Adds a value under the claim's key, unless the key is present or the claim was withdrawn.
+  // Adds a value under the claim's key, unless the key is present or the claim was withdrawn. With a
+  // lifetime, a value replaces one that was accepted earlier.
   void insert(const Claim& claim, std::shared_ptr<const Value> value);
   [[nodiscard]] bool is_claimed(const kv::CardKey& key);
   // Removes the key, and withdraws all claims to it except `spared`.
@@ -80,6 +88,9 @@ class Tier {
   // See EvictionPolicy::announce().
   void announce(const nvme::NamespaceState& state);
 
+  // Returns the age of the oldest value, or nullopt without values or without a lifetime.
+  [[nodiscard]] std::optional<std::chrono::nanoseconds> oldest_age();
+  [[nodiscard]] static std::uint64_t installed_bytes() noexcept;
   [[nodiscard]] std::uint64_t capacity() const noexcept { return capacity_; }
   [[nodiscard]] std::uint64_t used_bytes() const noexcept { return pool_.used_bytes(); }
   [[nodiscard]] std::uint64_t ready_bytes() const noexcept { return pool_.ready_bytes(); }
@@ -93,7 +104,6 @@ class Tier {
     std::size_t operator()(const kv::CardKey& key) const { return EvictionPolicy::hash({key, sizeof key}); }
   };
 
-  [[nodiscard]] static std::uint64_t installed_bytes() noexcept;
   [[nodiscard]] std::uint64_t value_limit() const noexcept;
   [[nodiscard]] std::uint64_t room_to_grow() const noexcept;
   [[nodiscard]] std::uint64_t reserve_limit() const noexcept;
@@ -109,6 +119,8 @@ class Tier {
   [[nodiscard]] bool drop_reclaimed_pages();
   [[nodiscard]] bool evict_excess();
   [[nodiscard]] bool shrink();
+  [[nodiscard]] bool expire();
+  void wait_for_work();
 
   std::atomic<std::uint64_t>& reclaimed_bytes_;
   std::atomic<std::uint64_t> capacity_{0};
@@ -124,9 +136,12 @@ class Tier {
   std::unordered_map<kv::CardKey, Stored, KeyHash> values_;
   std::multimap<kv::CardKey, Claim*> claims_;
   EvictionPolicy policy_;
+  AgeIndex ages_;
   std::size_t next_bucket_{0};  // of values_, for next_sample()
 
   std::atomic<bool> has_work_{false};
+  std::mutex wake_mutex_;
+  std::condition_variable woken_;
   std::thread thread_;
 };
 

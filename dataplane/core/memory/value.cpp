@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <cstring>
+#include <thread>
 #include <utility>
 
 #include "base/crc32c.hpp"
@@ -14,6 +15,7 @@ namespace {
 constexpr std::size_t kSliceBytes = 1024;
 constexpr std::size_t kPrefetchDistance = 2048;
 constexpr std::size_t kCacheLineBytes = 64;
+constexpr std::uint32_t kErased = 1U << 31U;
 
 enum class Checksum : std::uint8_t { none, of_source, of_target };
 
@@ -63,7 +65,7 @@ void Value::write(std::span<const std::byte> bytes) noexcept {
   for_each_piece(pieces_, bytes.size(), [&](Extent piece, std::size_t offset) {
     copy(bytes.subspan(offset, piece.size()), piece, Checksum::none, unused);
   });
-  mark_written();
+  finish_write(bytes.size());
 }
 
 // The checksum must come from the source, because the kernel may zero a slice right after the copy.
@@ -72,17 +74,29 @@ std::uint32_t Value::write_and_checksum(std::span<const std::byte> bytes) noexce
   for_each_piece(pieces_, bytes.size(), [&](Extent piece, std::size_t offset) {
     copy(bytes.subspan(offset, piece.size()), piece, Checksum::of_source, crc);
   });
-  mark_written();
+  finish_write(bytes.size());
   return crc.value();
 }
 
 // The checksum must come from the target, because the kernel may zero a slice between two passes over it.
 bool Value::read(std::span<std::byte> target) const noexcept {
   Crc32c crc;
-  for_each_piece(pieces_, target.size(), [&](Extent piece, std::size_t offset) {
-    copy(piece, target.subspan(offset, piece.size()), Checksum::of_target, crc);
-  });
-  return crc.value() == envelope.value_crc;
+  const bool is_erased = (reads_++ & kErased) != 0;
+  if (!is_erased) {
+    for_each_piece(pieces_, target.size(), [&](Extent piece, std::size_t offset) {
+      copy(piece, target.subspan(offset, piece.size()), Checksum::of_target, crc);
+    });
+  }
+  --reads_;
+  return !is_erased && crc.value() == envelope.value_crc;
+}
+
+// A read is one copy in memory, so the wait is short.
+void Value::erase() const noexcept {
+  reads_ |= kErased;
+  while (reads_ != kErased)
+    std::this_thread::yield();
+  std::ranges::for_each(pieces_, erase_pages, &PagePool::Piece::bytes);
 }
 
 bool Value::is_reclaimed() const noexcept {
@@ -100,7 +114,9 @@ std::uint32_t Value::allocated_bytes() const noexcept {
   return static_cast<std::uint32_t>(total);
 }
 
-void Value::mark_written() const noexcept {
+// The rest of the last block may still have the bytes of an older value.
+void Value::finish_write(std::size_t bytes) const noexcept {
+  if (pool_.erases()) std::ranges::fill(pieces_.back().bytes.last(allocated_bytes() - bytes), std::byte{0});
   std::ranges::for_each(pieces_, mark_reclaimable, &PagePool::Piece::bytes);
 }
 

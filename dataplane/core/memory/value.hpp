@@ -1,11 +1,13 @@
 // One value of the memory tier.
 #pragma once
 
+#include <atomic>
 #include <cstddef>
 #include <cstdint>
 #include <span>
 #include <vector>
 
+#include "base/boot_clock.hpp"
 #include "kv/envelope.hpp"
 #include "memory/page_pool.hpp"
 
@@ -27,6 +29,8 @@ class Value {
   // Copies the value to `target`, which has envelope.total_length bytes. Returns false if the copy does not
   // have the envelope's checksum.
   [[nodiscard]] bool read(std::span<std::byte> target) const noexcept;
+  // Zeroes a value that is still referenced. Waits for the running reads, and makes all later ones fail.
+  void erase() const noexcept;
 
   // Returns true if the kernel has reclaimed a page of the value.
   [[nodiscard]] bool is_reclaimed() const noexcept;
@@ -35,12 +39,14 @@ class Value {
   [[nodiscard]] std::uint32_t allocated_bytes() const noexcept;
 
   kv::Envelope envelope;
+  BootTime accepted{};  // when the value's age began
 
  private:
-  void mark_written() const noexcept;
+  void finish_write(std::size_t bytes) const noexcept;
 
   PagePool& pool_;
   std::vector<PagePool::Piece> pieces_;
+  mutable std::atomic<std::uint32_t> reads_{0};  // the number of running reads, and the flag kErased
 };
 
 }  // namespace akv::memory

@@ -28,6 +28,16 @@ struct AgeReport {
   std::uint32_t reserved{0};
 };
 
+// A card serves a value until two margins before `limit`, and erases it one margin later.
+[[nodiscard]] constexpr std::chrono::milliseconds age_margin(std::chrono::milliseconds limit) noexcept {
+  return std::min(limit / 4, std::max(limit / 32, std::chrono::milliseconds(1000)));
+}
+
+// The memory tier serves values for just as long, so that it offers the card none that the card would drop.
+[[nodiscard]] constexpr std::chrono::milliseconds served_age(std::chrono::milliseconds limit) noexcept {
+  return limit - 2 * age_margin(limit);
+}
+
 inline constexpr unsigned kAgeMantissaBits = 11;
 
 // Encodes an age as milliseconds in floating point, with a 5-bit exponent. Rounds up, by at most 0.1 %.

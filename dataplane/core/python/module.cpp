@@ -98,6 +98,7 @@ DataplaneConfig to_config(const Settings& settings) {
   settings.read("io_timeout_ms", config.limits.io_timeout);
   settings.read("io_timeout_strikes", config.io_timeout_strikes);
   settings.read("lookup_timeout_ms", config.limits.lookup_timeout);
+  config.limits.max_age = std::chrono::seconds(settings.get<std::uint32_t>("max_age"));
   if (settings.get<std::string>("placement") == "local") {
     settings.read("own_cards", config.own_cards);
     settings.read("dynamic_devices", config.limits.has_peers);
@@ -180,6 +181,11 @@ void set_secrets(Dataplane& dataplane, const nb::dict& names) {
 
 double heartbeat(Dataplane& dataplane) {
   return std::chrono::duration<double>(dataplane.heartbeat()).count();
+}
+
+std::optional<double> memory_tier_oldest_age(const Dataplane& dataplane) {
+  const auto age = dataplane.memory_tier_oldest_age();
+  return age ? std::optional(age->count()) : std::nullopt;
 }
 
 bool close_sessions(Dataplane& dataplane, std::uint32_t timeout_ms) {
@@ -337,6 +343,8 @@ void bind_dataplane(nb::module_& module) {
            nb::call_guard<nb::gil_scoped_release>())
       .def("set_dhchap_secret", &Dataplane::set_dhchap_secret, "secret"_a)
       .def("set_memory_tier_size", &Dataplane::set_memory_tier_size, "size"_a, "max_reserve"_a)
+      .def_prop_ro("max_age", [](const Dataplane& dataplane) { return dataplane.max_age().count(); })
+      .def("memory_tier_oldest_age", &memory_tier_oldest_age)
       .def("start_memory_keeper", &Dataplane::start_memory_keeper)
       .def("erase_some", &Dataplane::erase_some, "serial"_a, nb::call_guard<nb::gil_scoped_release>())
       .def("heartbeat", &heartbeat)

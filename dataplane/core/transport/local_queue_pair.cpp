@@ -11,8 +11,10 @@
 #include <utility>
 
 #include "base/disposal.hpp"
+#include "base/erasure.hpp"
 #include "drive/local_socket.hpp"
 #include "nvme/kv.hpp"
+#include "nvme/value_age.hpp"
 #include "nvme/wire.hpp"
 
 namespace akv::transport {
@@ -53,12 +55,18 @@ struct LocalQueuePair::Read {
     DriveIo io;
   };
 
+  ~Read() {
+    erase_used_buffer(first_block);
+    erase_used_buffer(last_blocks);
+  }
+
   alignas(kDriveBlockBytes) std::array<std::byte, kDriveBlockBytes> first_block;
   std::array<std::byte, std::size_t{2} * kDriveBlockBytes> last_blocks;
   std::span<std::byte> payload;  // the caller's memory for the value without its prefix
   std::uint32_t tag{0};
   Asked command;
   nvme::RecordPlace place;
+  std::chrono::milliseconds age{0};
   std::vector<Part> parts;
   std::size_t completed_parts{0};
   bool failed{false};
@@ -191,7 +199,7 @@ void LocalQueuePair::on_response(std::uint32_t tag, const Response& response) no
   const Asked& asked = entry.mapped();
   if (writes_.contains(tag)) return finish_write(tag, asked, response);
   if (!asked.is_repeated && response.cqe.status() == nvme::kKvValueLent)
-    return start_read(tag, asked, nvme::RecordPlace::decode(response.cqe.result64()));
+    return start_read(tag, asked, response.cqe);
   Response from_card = response;
   if (asked.is_repeated) from_card.path = DataPath::transport_after_local_failure;
   listener_.on_response(tag, from_card);
@@ -206,13 +214,15 @@ void LocalQueuePair::finish_write(std::uint32_t tag, const Asked& asked, Respons
   writes_.erase(tag);
 }
 
-void LocalQueuePair::start_read(std::uint32_t tag, const Asked& asked, nvme::RecordPlace place) {
+void LocalQueuePair::start_read(std::uint32_t tag, const Asked& asked, const nvme::Cqe& loan) {
+  const auto place = nvme::RecordPlace::decode(loan.result64());
   if (place.block == 0 || place.value_bytes < nvme::kMinLentBytes || place.value_bytes > asked.data.bytes())
     return transport_->close("the card lent a record that does not fit the command");
   Read& read = *reads_.emplace(tag, std::make_unique_for_overwrite<Read>()).first->second;
   read.tag = tag;
   read.command = asked;
   read.place = place;
+  read.age = nvme::retrieved_age(loan);
   iovec payload{};
   asked.data.slice(kValuePrefixBytes, place.value_bytes - kValuePrefixBytes, std::span(&payload, 1));
   read.payload = {static_cast<std::byte*>(payload.iov_base), payload.iov_len};
@@ -266,6 +276,7 @@ void LocalQueuePair::finish_read(const Read& read) {
   std::memcpy(tail.data(), read.last_blocks.data(), tail.size());
   Response response{.cqe = {}, .path = DataPath::local};
   response.cqe.set_result64(read.place.value_bytes);
+  nvme::set_retrieved_age(response.cqe, read.age);
   listener_.on_response(read.tag, response);
 }
 

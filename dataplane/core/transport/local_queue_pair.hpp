@@ -99,7 +99,7 @@ class LocalQueuePair final : public QueuePair,
   [[nodiscard]] bool submit_read(const Command& command, const Asked& asked, std::uint32_t tag);
   [[nodiscard]] bool submit_write(const Command& command, const Asked& asked, std::uint32_t tag);
   void finish_write(std::uint32_t tag, const Asked& asked, Response response);
-  void start_read(std::uint32_t tag, const Asked& asked, nvme::RecordPlace place);
+  void start_read(std::uint32_t tag, const Asked& asked, const nvme::Cqe& loan);
   // Removes and returns a read whose parts have all completed. Returns null if there is no such read.
   [[nodiscard]] std::unique_ptr<Read> take_completed_read();
   void finish_read(const Read& read);

@@ -9,6 +9,7 @@
 #include <utility>
 
 #include "base/bytes.hpp"
+#include "base/erasure.hpp"
 #include "base/guarded_memory.hpp"
 #include "nvme/pdu.hpp"
 
@@ -152,6 +153,7 @@ void TcpReceiver::copy_staged_payload() noexcept {
     std::memcpy(piece.iov_base, from, piece.iov_len);
     from += piece.iov_len;
   }
+  erase_used_buffer(std::span(staging_).subspan(begin_, bytes));
   payload_arrived(bytes);
   begin_ += bytes;
 }

@@ -271,6 +271,26 @@ TEST_F(BringUpTest, RejectsShortIdentifyData) {
   EXPECT_NE(bring_up().reason().find("100 bytes"), std::string::npos);
 }
 
+TEST_F(BringUpTest, RefusesCardWithoutAMaximumAge) {
+  config.max_age = std::chrono::seconds(60);
+  EXPECT_EQ(run(), Next::failed);
+  EXPECT_EQ(bring_up().failure(), CardFault::no_max_age);
+}
+
+TEST_F(BringUpTest, RefusesCardWithALongerMaximumAge) {
+  config.max_age = std::chrono::seconds(60);
+  script.kv.age = {.signature = nvme::AgeReport::kSignature, .limit_ms = 60'001};
+  EXPECT_EQ(run(), Next::failed);
+  EXPECT_EQ(bring_up().failure(), CardFault::no_max_age);
+}
+
+TEST_F(BringUpTest, AcceptsCardWithTheSameMaximumAge) {
+  config.max_age = std::chrono::seconds(60);
+  script.kv.age = {.signature = nvme::AgeReport::kSignature, .limit_ms = 60'000};
+  EXPECT_EQ(run(), Next::done);
+  EXPECT_EQ(bring_up().info().age.limit_ms, 60'000U);
+}
+
 TEST_F(BringUpTest, ReportsWrongSerial) {
   nvme::set_padded(script.controller.sn, "OTHER");
   EXPECT_EQ(run(), Next::failed);

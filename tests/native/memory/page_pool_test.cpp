@@ -1,19 +1,58 @@
 // The mappings and pages of the memory tier's allocator, with and without huge pages.
 #include "memory/page_pool.hpp"
 
+#include <fcntl.h>
 #include <gtest/gtest.h>
 #include <sched.h>
 #include <sys/prctl.h>
+#include <sys/uio.h>
+#include <unistd.h>
 
 #include <algorithm>
+#include <array>
 #include <random>
 #include <vector>
 
+#include "base/page_size.hpp"
+#include "base/unique_fd.hpp"
 #include "memory/aged_tier.hpp"
 #include "memory/reclaim.hpp"
 
 namespace akv::memory::test {
 namespace {
+
+// A pipe keeps a spliced page after the pool has released it, and so shows what the kernel got back.
+TEST(ErasingPool, ZeroesPagesBeforeItReleasesThem) {
+  PagePool pool(1, /*erases=*/true);
+  ASSERT_TRUE(pool.grow(kHugePageBytes));
+  const std::vector<PagePool::Piece> pieces = pool.take(kBlockBytes);
+  std::ranges::fill(pieces[0].bytes, std::byte{7});
+  std::array<int, 2> ends{};
+  ASSERT_EQ(::pipe(ends.data()), 0);
+  const UniqueFd reader(ends[0]);
+  const UniqueFd writer(ends[1]);
+  std::array<std::byte, 64> seen{};
+  const iovec start{pieces[0].bytes.data(), seen.size()};
+  if (::vmsplice(writer.get(), &start, 1, 0) < 0) GTEST_SKIP() << "vmsplice is refused";
+
+  pool.give_back(pieces);
+  while (pool.shrink(kHugePageBytes)) {
+  }
+  ASSERT_EQ(::read(reader.get(), seen.data(), seen.size()), std::ssize(seen));
+  EXPECT_EQ(seen, decltype(seen){});
+}
+
+TEST(ErasingPool, FaultsNoReclaimedPageIn) {
+  PagePool pool(1, /*erases=*/true);
+  ASSERT_TRUE(pool.grow(kHugePageBytes));
+  const std::vector<PagePool::Piece> pieces = pool.take(kBlockBytes);
+  const Extent lost = pieces[0].bytes.first(page_size());
+  pool.give_back(pieces);
+  reclaim(lost);
+  EXPECT_TRUE(pool.erase());
+  EXPECT_FALSE(is_resident(lost));
+  EXPECT_FALSE(pool.erase());
+}
 
 // The parameter tells whether the process may use huge pages.
 class Pool : public testing::TestWithParam<bool> {

@@ -1,8 +1,11 @@
 // The memory tier's allocation, eviction and verification, and its recovery from the kernel's reclaim.
 #include "memory/tier.hpp"
 
+#include <fcntl.h>
 #include <gtest/gtest.h>
+#include <unistd.h>
 
+#include <algorithm>
 #include <chrono>
 #include <functional>
 #include <random>
@@ -10,6 +13,7 @@
 #include <vector>
 
 #include "base/bytes.hpp"
+#include "base/unique_fd.hpp"
 #include "memory/aged_tier.hpp"
 #include "memory/reclaim.hpp"
 
@@ -44,6 +48,9 @@ bool eventually(const std::function<bool()>& done) {
 
 class MemoryTier : public testing::Test {
  protected:
+  explicit MemoryTier(std::chrono::milliseconds lifetime = {})
+      : tier(reclaimed, 1, Tier::installed_bytes(), lifetime) {}
+
   void SetUp() override {
     tier.expect_values();
     ASSERT_TRUE(resize_until(kCapacity, [this] { return tier.ready_bytes() == kCapacity; }));
@@ -61,6 +68,7 @@ class MemoryTier : public testing::Test {
     value->envelope = {.namespace_id = space,
                        .total_length = static_cast<std::uint32_t>(size),
                        .value_crc = value->write_and_checksum(bytes_of(number, size))};
+    value->accepted = boot_now() - age;
     if (parent != 0) value->envelope.link.set_parent(key_of(parent));
     tier.insert(Tier::Claim(tier, key_of(number)), value);
     return true;
@@ -77,7 +85,8 @@ class MemoryTier : public testing::Test {
   }
 
   std::atomic<std::uint64_t> reclaimed{0};
-  Tier tier{reclaimed};
+  Tier tier;
+  std::chrono::milliseconds age{0};  // of the values that add() stores
 };
 
 TEST(MemoryTierWithoutClients, TakesNoPagesAndNeverFaultsForAFill) {
@@ -220,6 +229,102 @@ TEST_F(MemoryTier, LookupChecksAsManyPagesForALargeValueAsForASmallOne) {
   };
   EXPECT_EQ(bytes_checked_for(1, kBlockBytes), kBlockBytes);
   EXPECT_EQ(bytes_checked_for(2, 10 * kMebibyte), kBlockBytes);
+}
+
+TEST_F(MemoryTier, ValuesHaveNoAgeWithoutALifetime) {
+  age = std::chrono::hours(10'000);
+  add(1);
+  EXPECT_TRUE(reads_back(1));
+  EXPECT_EQ(tier.oldest_age(), std::nullopt);
+}
+
+class ExpiringMemoryTier : public MemoryTier {
+ protected:
+  static constexpr std::chrono::milliseconds kLifetime = std::chrono::hours(1);
+
+  ExpiringMemoryTier() : MemoryTier(kLifetime) {}
+
+  // Reads through the kernel, because the tier's thread may be writing the pages.
+  static bool pages_have(unsigned number) {
+    const UniqueFd memory(::open("/proc/self/mem", O_RDONLY | O_CLOEXEC));
+    std::vector<std::byte> block(kBlockBytes);
+    for (const Extent mapping : tier_mappings()) {
+      for (std::size_t offset = 0; offset < mapping.size(); offset += kBlockBytes) {
+        if (!is_resident(mapping.subspan(offset, kBlockBytes))) continue;
+        if (::pread(memory.get(), block.data(), kBlockBytes, reinterpret_cast<off_t>(&mapping[offset])) < 0)
+          ADD_FAILURE() << "cannot read the tier's pages";
+        if (!std::ranges::search_n(block, 16, static_cast<std::byte>(number)).empty()) return true;
+      }
+    }
+    return false;
+  }
+  static bool is_erased(unsigned number) {
+    return eventually([number] { return !pages_have(number); });
+  }
+};
+
+TEST_F(ExpiringMemoryTier, AnIdleTierErasesValuesByAgeAndNotInTheOrderOfTheirFills) {
+  add(1);
+  age = kLifetime - std::chrono::milliseconds(200);
+  add(2);
+  EXPECT_TRUE(is_erased(2));
+  EXPECT_FALSE(has(2));
+  EXPECT_TRUE(pages_have(1) && reads_back(1));
+  EXPECT_LT(tier.oldest_age(), kLifetime / 2);
+  EXPECT_TRUE(eventually([this] { return tier.ready_bytes() == kCapacity - kMebibyte; }));
+}
+
+TEST_F(ExpiringMemoryTier, AnExpiredValueIsAbsentAtOnce) {
+  age = kLifetime;
+  add(1);
+  EXPECT_FALSE(has(1));
+}
+
+TEST_F(ExpiringMemoryTier, OnlyAYoungerValueReplacesAnother) {
+  age = kLifetime / 2;
+  add(1);
+  age = kLifetime / 4 * 3;
+  add(1);
+  EXPECT_TRUE(tier.oldest_age() >= kLifetime / 2 && tier.oldest_age() < age);
+  age = {};
+  add(1);
+  EXPECT_LT(tier.oldest_age(), kLifetime / 4);
+  EXPECT_TRUE(reads_back(1));
+}
+
+TEST_F(ExpiringMemoryTier, DeletedAndEvictedValuesAreErased) {
+  add(1);
+  tier.invalidate(key_of(1));
+  EXPECT_TRUE(is_erased(1));
+  add(2, 0, 1, 8 * kMebibyte);
+  add(3, 0, 1, 8 * kMebibyte - 1000);
+  EXPECT_FALSE(has(2));
+  EXPECT_TRUE(is_erased(2));
+  EXPECT_TRUE(reads_back(3, 8 * kMebibyte - 1000));
+}
+
+TEST_F(ExpiringMemoryTier, AShortValueKeepsNothingOfItsBlocksEarlierValue) {
+  for (unsigned number = 1; number < 40; number += 2) {
+    add(number, 0, 1, kBlockBytes);
+    tier.invalidate(key_of(number));
+    add(number + 1, 0, 1, 100);
+  }
+  for (unsigned number = 1; number < 40; number += 2)
+    ASSERT_TRUE(is_erased(number));
+}
+
+TEST_F(ExpiringMemoryTier, AReferenceKeepsNoValueBeyondItsLifetime) {
+  std::vector<std::shared_ptr<Value>> held;
+  for (const unsigned number : {1U, 2U}) {
+    ASSERT_TRUE(eventually([&] { return held.emplace_back(tier.allocate(kMebibyte)) != nullptr; }));
+    held.back()->envelope.value_crc = held.back()->write_and_checksum(bytes_of(number, kMebibyte));
+    held.back()->accepted = boot_now() - kLifetime + std::chrono::milliseconds(200);
+    tier.insert(Tier::Claim(tier, key_of(number)), held.back());
+  }
+  tier.invalidate(key_of(1));
+  std::vector<std::byte> copy(kMebibyte);
+  EXPECT_TRUE(eventually([&] { return !held.back()->read(copy); }));
+  EXPECT_TRUE(is_erased(1) && is_erased(2));
 }
 
 class AgedMemoryTier : public testing::Test {

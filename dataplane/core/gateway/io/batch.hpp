@@ -13,6 +13,7 @@
 #include <vector>
 
 #include "arena/region.hpp"
+#include "base/boot_clock.hpp"
 #include "base/clock.hpp"
 #include "gateway/io/bounce_pool.hpp"
 #include "gateway/protocol/heap_buffer.hpp"
@@ -152,6 +153,8 @@ struct BatchEntry : Entry {
   PutStep put_step{PutStep::store_if_new};
   GetStep get_step{GetStep::first};
   kv::Link link;  // PUT: set by the submitter; GET: from the envelope
+  // When the value's age began. GET: from the card, under a maximum age. PUT: set by the submitter of a copy.
+  std::optional<BootTime> accepted;
   std::unique_ptr<Fragments> fragments;
   // PUT: sent in place of `buffer`, with the ciphertext or with a value from the memory tier. Held only while
   // the entry is in flight.

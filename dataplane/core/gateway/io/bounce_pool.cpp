@@ -3,6 +3,7 @@
 #include <system_error>
 #include <utility>
 
+#include "base/erasure.hpp"
 #include "gateway/protocol/heap_buffer.hpp"
 #include "nvme/local_io.hpp"
 
@@ -24,7 +25,8 @@ BounceBuffer BouncePool::take(std::size_t size) {
   if (size + nvme::kValuePrefixBytes < nvme::kMinLentBytes) return {};
   const auto file = find_or_create((size + kUnitBytes - 1) / kUnitBytes * kUnitBytes);
   if (file == nullptr) return {};
-  const auto give_back = [this, file](void* /*owned*/) {
+  const auto give_back = [this, file, size](void* /*owned*/) {
+    erase_used_buffer(file->mapping.bytes().first(size));
     const std::lock_guard lock(mutex_);
     free_.emplace(file->slot.bytes(), file);
   };

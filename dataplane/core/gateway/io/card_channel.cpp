@@ -66,6 +66,8 @@ Outcome to_outcome(card::IoStatus status) noexcept {
       return Outcome::cancelled;
     case card::IoStatus::source_lost:
       return Outcome::memory_lost;
+    case card::IoStatus::expired:
+      return Outcome::behind_gap;
     case card::IoStatus::error:
       break;
   }

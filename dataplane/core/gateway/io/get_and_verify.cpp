@@ -45,12 +45,12 @@ Outcome open_payload(Command& command, const kv::ValueCipher& cipher, const kv::
 void capture_copies(const Command& command, const kv::Envelope& first) {
   const BatchEntry& entry = command.entry();
   const std::span<const std::byte> value = entry.buffer.first(first.total_length);
-  if (entry.fill) entry.fill->capture(first, value);
+  if (entry.fill) entry.fill->capture(first, value, entry.accepted);
   if (!entry.copy) return;
   if (entry.fill && entry.fill->is_captured()) {
     entry.copy->leave_in_memory(command.keyspace(), first.total_length);
   } else {
-    entry.copy->capture(command.keyspace(), first, value);
+    entry.copy->capture(command.keyspace(), first, value, entry.accepted);
   }
 }
 
@@ -82,6 +82,8 @@ Outcome verify_result(Command& command, Outcome result, const card::IoResult& de
   if (mismatch != kv::Mismatch::none) return reject(command, mismatch);
 
   BatchEntry& entry = command.entry();
+  // A value is as old as its oldest fragment.
+  if (command.fragment == 0 || details.accepted < entry.accepted) entry.accepted = details.accepted;
   if (command.fragment <= 1)
     entry.link = envelope.link;  // in a fragmented value, fragment 1 links to the previous block
   if (command.fragment != 0) {

@@ -6,11 +6,13 @@ namespace akv::gateway {
 
 // The copy needs no check here. If the client changes its buffer meanwhile, a read of the copy fails
 // verification.
-void MemoryFill::capture(const kv::Envelope& first, std::span<const std::byte> value) {
+void MemoryFill::capture(const kv::Envelope& first, std::span<const std::byte> value,
+                         std::optional<BootTime> accepted) {
   value_ = tier_.allocate(value.size());
   if (value_ == nullptr) return;
   value_->write(value);
   value_->envelope = first;
+  value_->accepted = accepted.value_or(BootTime());
 }
 
 void MemoryFill::capture(const Keyspace& keyspace, const Entry& entry) {
@@ -25,6 +27,7 @@ void MemoryFill::capture(const Keyspace& keyspace, const Entry& entry) {
   }
   const auto key = keyspace.cipher ? keyspace.cipher->seal(entry.key, entry.buffer, stored) : entry.key;
   if (!key) return;
+  value->accepted = boot_now();
   value->envelope = {.key = *key,
                      .namespace_id = keyspace.namespace_id,
                      .total_length = static_cast<std::uint32_t>(stored.size()),

@@ -3,6 +3,7 @@
 
 #include <cstddef>
 #include <memory>
+#include <optional>
 #include <span>
 
 #include "gateway/io/batch.hpp"
@@ -18,8 +19,8 @@ class MemoryFill {
   MemoryFill(memory::Tier& tier, const kv::CardKey& key) : tier_(tier), claim_(tier, key) {}
 
   // Copies the value that a GET has read, before it is decrypted. `first` is the envelope of fragment 0.
-  void capture(const kv::Envelope& first, std::span<const std::byte> value);
-  // Seals, checksums and copies the value of a PUT.
+  void capture(const kv::Envelope& first, std::span<const std::byte> value, std::optional<BootTime> accepted);
+  // Seals, checksums and copies the value of a PUT, whose age begins now.
   void capture(const Keyspace& keyspace, const Entry& entry);
   // False if the tier had no memory for the value.
   [[nodiscard]] bool is_captured() const noexcept { return value_ != nullptr; }

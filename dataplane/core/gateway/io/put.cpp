@@ -61,6 +61,7 @@ void prepare_store(Command& command, std::span<std::byte> payload) {
   command.set_op(card::IoOp::store);
   command.set_payload(payload);
   const BatchEntry& entry = command.entry();
+  command.accepted = entry.copy ? entry.copy->accepted() : entry.accepted;
   if (entry.bounce.location) {
     command.fenced = true;  // No client can reuse this buffer.
     command.shared = entry.bounce.location;

@@ -90,6 +90,7 @@ void SplitBatch::sub_batch_finished(std::size_t index, const Batch& done) {
     BatchEntry& entry = batch_->entries[sub_batch.begin + i];
     static_cast<Entry&>(entry) = static_cast<const Entry&>(done.entries[i]);
     entry.link = done.entries[i].link;
+    entry.accepted = done.entries[i].accepted;
     entry.tag = done.entries[i].tag;
   }
   sub_batch.running.reset();

@@ -52,8 +52,8 @@ ValueCopy::~ValueCopy() {
   release();
 }
 
-void ValueCopy::capture(const Keyspace& keyspace, const kv::Envelope& first,
-                        std::span<const std::byte> value) {
+void ValueCopy::capture(const Keyspace& keyspace, const kv::Envelope& first, std::span<const std::byte> value,
+                        std::optional<BootTime> accepted) {
   const std::uint32_t size = first.total_length;
   state_ = reserve(State::captured, [&] {
     const bool fits = pending_.heap_.used() + size <= pending_.heap_.limit() / 2;
@@ -62,6 +62,7 @@ void ValueCopy::capture(const Keyspace& keyspace, const kv::Envelope& first,
   });
   if (state_ != State::captured) return;
   envelope_ = first;
+  accepted_ = accepted;
   populate(bytes());
   std::ranges::copy(value, bytes().begin());
 }
@@ -72,6 +73,7 @@ void ValueCopy::leave_in_memory(const Keyspace& keyspace, std::uint32_t bytes) {
 
 void ValueCopy::set_source(std::shared_ptr<const memory::Value> value) noexcept {
   envelope_ = value->envelope;
+  accepted_ = value->accepted;
   source_ = std::move(value);
 }
 

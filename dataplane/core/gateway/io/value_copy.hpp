@@ -68,7 +68,8 @@ class ValueCopy {
 
   // Copies the value out of the client's buffer, before it is decrypted. `first` is the envelope of fragment
   // 0.
-  void capture(const Keyspace& keyspace, const kv::Envelope& first, std::span<const std::byte> value);
+  void capture(const Keyspace& keyspace, const kv::Envelope& first, std::span<const std::byte> value,
+               std::optional<BootTime> accepted);
   // Like capture(), for a value of `bytes` that enters the memory tier, and therefore needs no heap yet.
   void leave_in_memory(const Keyspace& keyspace, std::uint32_t bytes);
   // Makes `value` of the memory tier the bytes to store. They are copied only when their command is sent.
@@ -89,7 +90,8 @@ class ValueCopy {
   [[nodiscard]] const std::string& target() const noexcept { return target_; }
   // Grows in the order in which the reads were submitted, which is the order of the prompt.
   [[nodiscard]] std::uint64_t sequence() const noexcept { return sequence_; }
-  // These two methods require State::captured or a source. With a source, bytes() has a size but no memory.
+  // These methods require State::captured or a source. With a source, bytes() has a size but no memory.
+  [[nodiscard]] std::optional<BootTime> accepted() const noexcept { return accepted_; }
   [[nodiscard]] const kv::Envelope& envelope() const noexcept { return envelope_; }
   [[nodiscard]] std::span<std::byte> bytes() const noexcept;
 
@@ -106,6 +108,7 @@ class ValueCopy {
   std::optional<std::uint64_t> deletions_;  // the key's count of DELETE requests before the read
   State state_{State::shed};
   kv::Envelope envelope_;
+  std::optional<BootTime> accepted_;
   std::shared_ptr<HeapBuffer> buffer_;
   std::shared_ptr<const memory::Value> source_;
 };

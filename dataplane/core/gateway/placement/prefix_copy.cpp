@@ -116,6 +116,7 @@ Task<> PrefixCopy::read_chunk() {
       if (read.outcome == Outcome::ok) {
         block.value = read.buffer.first(read.value_length);
         block.link = read.link;
+        block.accepted = read.accepted;
       } else if (read.outcome == Outcome::too_small) {
         job_.block_bytes = std::max<std::size_t>(job_.block_bytes, read.value_length);
         missing_.push_front(block.index);
@@ -138,6 +139,7 @@ Task<> PrefixCopy::write_chunk() {
     BatchEntry& copy = fanout_.batch_for(job_.target, Op::put).add(job_.keys[block.index], block.index);
     copy.buffer = block.value;
     copy.link = block.link;
+    copy.accepted = block.accepted;
   }
   fanout_.submit();
 

@@ -46,6 +46,7 @@ class PrefixCopy {
     std::optional<std::uint64_t> deletions;  // the key's count of DELETE requests before the read
     std::span<std::byte> value;              // empty until it is read
     kv::Link link{};
+    std::optional<BootTime> accepted{};
   };
 
   Task<> find_missing();

@@ -4,6 +4,8 @@
 #include <cstring>
 #include <utility>
 
+#include "base/erasure.hpp"
+
 namespace akv::gateway {
 namespace {
 
@@ -24,31 +26,43 @@ std::string hex(std::uint64_t value) {
 FrameReader::FrameReader(std::shared_ptr<arena::Budget> budget)
     : budget_(std::move(budget)), staging_(new std::byte[kStagingBytes]) {}
 
+FrameReader::~FrameReader() {
+  erase_used_buffer({staging_.get(), end_});
+}
+
+// Drops the frames that have been handled.
+void FrameReader::compact() noexcept {
+  if (start_ == 0) return;
+  std::memmove(staging_.get(), staging_.get() + start_, end_ - start_);
+  erase_used_buffer({staging_.get() + end_ - start_, start_});
+  end_ -= std::exchange(start_, 0);
+}
+
 std::span<std::byte> FrameReader::buffer() noexcept {
   if (large_) {
     const std::size_t remaining = large_->header.body_len - large_->filled;
     if (large_->owner != nullptr) return large_->owner->bytes().subspan(large_->filled, remaining);
     return {staging_.get(), std::min(remaining, kStagingBytes)};
   }
-  if (start_ == end_) {
-    start_ = end_ = 0;
-  } else if (start_ != 0) {
-    std::memmove(staging_.get(), staging_.get() + start_, end_ - start_);
-    end_ -= std::exchange(start_, 0);
-  }
+  compact();
   return {staging_.get() + end_, kStagingBytes - end_};
 }
 
 void FrameReader::received(std::size_t count) noexcept {
   if (large_) {
     large_->filled += count;
+    if (large_->owner == nullptr) erase_used_buffer({staging_.get(), count});
   } else {
     end_ += count;
   }
 }
 
 std::optional<Frame> FrameReader::next() {
-  if (!large_) return next_staged();
+  if (!large_) {
+    std::optional<Frame> frame = next_staged();
+    if (!frame) compact();
+    return frame;
+  }
   if (large_->filled < large_->header.body_len) return std::nullopt;
   Frame frame{.header = large_->header, .body = {}, .owner = std::move(large_->owner)};
   large_.reset();
@@ -90,7 +104,7 @@ void FrameReader::begin_large(const wire::Header& header) {
   large_ =
       LargeFrame{.header = header, .owner = HeapBuffer::make(*budget_, header.body_len), .filled = buffered};
   if (large_->owner != nullptr) std::memcpy(large_->owner->bytes().data(), staging_.get() + body, buffered);
-  start_ = end_ = 0;
+  start_ = end_;
 }
 
 }  // namespace akv::gateway

@@ -33,6 +33,9 @@ class FrameReader {
  public:
   // The memory of large bodies is charged to `budget`, in bytes.
   explicit FrameReader(std::shared_ptr<arena::Budget> budget);
+  ~FrameReader();
+  FrameReader(const FrameReader&) = delete;
+  FrameReader& operator=(const FrameReader&) = delete;
 
   // next() throws BadStream for a frame whose body exceeds `bytes`.
   void set_max_body(std::uint32_t bytes) noexcept { max_body_ = bytes; }
@@ -55,6 +58,7 @@ class FrameReader {
   [[nodiscard]] wire::Header checked_header() const;
   [[nodiscard]] std::optional<Frame> next_staged();
   void begin_large(const wire::Header& header);
+  void compact() noexcept;
 
   std::shared_ptr<arena::Budget> budget_;
   std::unique_ptr<std::byte[]> staging_;

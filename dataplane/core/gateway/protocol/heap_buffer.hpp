@@ -8,6 +8,7 @@
 #include <utility>
 
 #include "arena/budget.hpp"
+#include "base/erasure.hpp"
 #include "base/process_memory.hpp"
 
 namespace akv::gateway {
@@ -24,6 +25,10 @@ class HeapBuffer {
     if (memory == nullptr) return nullptr;
     return std::shared_ptr<HeapBuffer>(new HeapBuffer(std::move(reservation), std::move(memory), size));
   }
+
+  ~HeapBuffer() { erase_used_buffer(bytes()); }
+  HeapBuffer(const HeapBuffer&) = delete;
+  HeapBuffer& operator=(const HeapBuffer&) = delete;
 
   [[nodiscard]] std::span<std::byte> bytes() noexcept { return {memory_.get(), size_}; }
 

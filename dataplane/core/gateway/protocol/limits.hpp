@@ -19,8 +19,9 @@ struct Limits {
   std::uint64_t hugepage_bytes{0};  // total size of the arenas in hugepages
   std::uint64_t gateway_seed{0};    // random; makes gateways choose differently among the copies of a prefix
   bool has_memory_tier{false};
-  bool shares_cards{true};  // other gateways may replace or delete the values on the cards
-  bool has_peers{false};    // a card that is not one of the gateway's own cards belongs to a peer
+  bool shares_cards{true};          // other gateways may replace or delete the values on the cards
+  bool has_peers{false};            // a card that is not one of the gateway's own cards belongs to a peer
+  std::chrono::seconds max_age{0};  // of the values in the memory tier and on the cards; 0 for no limit
 
   // Per session.
   std::uint32_t credits{512};                 // outstanding requests

@@ -2,10 +2,12 @@
 
 #include <unistd.h>
 
+#include "base/erasure.hpp"
 #include "base/events.hpp"
 #include "base/guarded_memory.hpp"
 #include "base/pidfd.hpp"
 #include "kv/tenant_names.hpp"
+#include "nvme/value_age.hpp"
 
 namespace akv::gateway {
 
@@ -54,10 +56,12 @@ SharedState::SharedState(Limits initial_limits, Secrets namespace_secrets, std::
       secrets(std::move(namespace_secrets)),
       pidfd(open_pidfd(::getpid())),
       counters(workers) {
+  if (limits.max_age.count() != 0) erases_used_buffers = true;
   if (limits.has_memory_tier) {
     // A worker copies values faster than one thread faults small pages in.
     memory_tier =
-        std::make_unique<memory::Tier>(counters.front().cell(Counter::memory_bytes_reclaimed), 2 * workers);
+        std::make_unique<memory::Tier>(counters.front().cell(Counter::memory_bytes_reclaimed), 2 * workers,
+                                       memory::Tier::installed_bytes(), nvme::served_age(limits.max_age));
   }
   if (!pidfd)
     log_event(Level::warning, "pidfd_unavailable", {{"fix", "use Linux 5.3 or newer and allow pidfd_open"}});
