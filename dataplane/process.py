@@ -77,6 +77,7 @@ def make_dataplane(config: GatewayConfig, tier: MemoryTierSize) -> Dataplane:
         "socket_memory_size": memory.sockets,
         "heap_memory_size": memory.heap,
         "memory_tier": tier.off_reason is None,
+        "max_age": config.max_age,  # In seconds, whereas the dump has the text.
         # The cards of peers are shared, whatever the setting says.
         "shared_storage": config.shared_storage or config.dynamic_devices,
         "client_socket_mode": int(config.client_socket_mode, 8),
