@@ -278,7 +278,10 @@ class Session {
     const CallPtr call = frame.call;
     if (const auto refusal = reply.refusal(call->opcode)) {
       shared_.diagnostics.record_error(*refusal);
-      shared_.diagnostics.count_and_log_once(Counter::refused, 1, "Request failed: ", refusal->message);
+      // An earlier BUSY must not hide that a tenant goes without a cache.
+      const bool is_for_tenant = reply.status == code(wire::FrameStatus::tenant_refused);
+      const char* message = is_for_tenant ? "Not caching the blocks of a tenant: " : "Request failed: ";
+      shared_.diagnostics.count_and_log_once(Counter::refused, 1, message, refusal->message);
       if (!call->done()) {
         call->error = refusal;
       }

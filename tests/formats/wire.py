@@ -43,6 +43,10 @@ def _use_every_request(client: Client, wait_for: Callable[[int], object]) -> Non
     client.exists([_B])
 
 
+def _use_a_tenant(client: Client, wait_for: Callable[[int], object]) -> None:
+    _use_every_request(client.for_tenant("acme"), wait_for)
+
+
 def _use_a_region(client: Client, _: Callable[[int], object]) -> None:
     region = client.allocate(1 << 20)
     wait_until(lambda: client.stats()["regions_registered"], "the registration")
@@ -60,6 +64,7 @@ def _use_the_memory_tier(client: Client, _: Callable[[int], object]) -> None:
 _SESSIONS = {
     "inline": (_use_every_request, {"arena_bytes": 0}),
     "arena": (_use_every_request, {"arena_bytes": 1 << 20}),
+    "tenant": (_use_a_tenant, {"arena_bytes": 0}),
     "region": (_use_a_region, {"arena_bytes": 0}),
     "memory": (_use_the_memory_tier, {"arena_bytes": 0, "immutable_values": True}),
 }

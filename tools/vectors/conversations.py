@@ -80,6 +80,20 @@ def _inline_steps() -> list[Step]:
     ]
 
 
+def _tenant_steps() -> list[Step]:
+    acme, globex = b"acme\x04", b"globex\x06"
+    put = _entry(KEY_A, 0, 5, wire.INLINE) + b"first"
+    get = _entry(KEY_A, 0, 16, wire.INLINE)
+    return [
+        _hello(0),
+        _call("put", wire.PUT, 1, put + acme, u32(wire.OK), status=wire.TENANT),
+        _call("get", wire.GET, 1, get + acme, u32(wire.OK, 5) + b"first", status=wire.TENANT),
+        _call("longest prefix", wire.EXISTS, 1, KEY_A + acme, u32(1, CARD) + b"\x01", status=wire.TENANT | 1),
+        _call("get of another tenant", wire.GET, 1, get + globex, u32(wire.MISS, 0), status=wire.TENANT),
+        _call("get without a tenant", wire.GET, 1, get, u32(wire.MISS, 0)),
+    ]
+
+
 def _region_steps() -> list[Step]:
     """Use 16 KiB of a file as region 1, with buffers at unaligned offsets.
 
@@ -146,6 +160,7 @@ def protocol_vectors() -> dict[str, Any]:
         "conversations": [
             {"name": "arena", "steps": _arena_steps()},
             {"name": "inline", "steps": _inline_steps()},
+            {"name": "tenants", "steps": _tenant_steps()},
             {"name": "regions", "steps": _region_steps()},
             {"name": "cancellation", "steps": _cancel_steps()},
         ],

@@ -44,7 +44,7 @@ bool TenantTable::make_room(const std::string& namespace_name, bool has_secret, 
   const auto siblings = by_namespace_.find(namespace_name);
   if (siblings != by_namespace_.end() && siblings->second.size() >= kMaxPerNamespace)
     return forget_oldest(siblings->second, now);
-  return has_secret || all_.size() < kMaxTotal || forget_oldest(all_, now);
+  return all_.size() < kMaxTotal || forget_oldest(all_, now) || has_secret;
 }
 
 bool TenantTable::forget_oldest(const Recency& among, TimePoint now) {

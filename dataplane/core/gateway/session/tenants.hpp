@@ -38,7 +38,7 @@ class Tenant {
 class TenantTable {
  public:
   static constexpr std::size_t kMaxPerNamespace = 1024;
-  // Applies only without secrets, because clients can then choose any number of namespaces.
+  // Refuses tenants only without secrets, because clients can then choose any number of namespaces.
   static constexpr std::size_t kMaxTotal = 16 * kMaxPerNamespace;
   static constexpr std::chrono::minutes kIdleTime{10};
 
