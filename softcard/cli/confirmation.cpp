@@ -92,6 +92,7 @@ ServeOptions previous_layout(ServeOptions options, const Loss& loss) {
   card.capacity = loss.label.capacity;
   card.max_value_bytes = loss.label.max_value_bytes;
   card.direct = card.direct && loss.label.align == kDirectAlign;
+  if (loss.label.max_age_s == 0) card.max_age = {};
   if (card.max_value_bytes <= kMaxRdmaTransferBytes) return options;
   std::vector<Address> over_tcp;
   for (const Address& address : options.listen) {

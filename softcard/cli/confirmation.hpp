@@ -31,8 +31,8 @@ class UnconfirmedLoss : public std::runtime_error {
 void require_confirmation(const CardFileSpec& spec, std::span<const Loss> losses,
                           std::span<const std::string> tokens);
 
-// Returns the options with which the card keeps the values of `loss`, if its drives, its sizes or RDMA were
-// the cause.
+// Returns the options with which the card keeps the values of `loss`, if its drives, its sizes, RDMA or a
+// first maximum age were the cause.
 [[nodiscard]] ServeOptions previous_layout(ServeOptions options, const Loss& loss);
 
 // Returns true if a service manager or a container runtime has started this process, and would restart it

@@ -73,6 +73,7 @@ void inspect_drive(const std::filesystem::path& path, bool scan) {
       report["aligned"] = label->align == kDirectAlign;
       report["epoch"] = label->epoch;
       report["watermark"] = label->watermark;
+      if (label->max_age_s != 0) report["max_age"] = label->max_age_s;
       report["fits_rdma"] = label->max_value_bytes <= kMaxRdmaTransferBytes;
       if (const auto limit = growth_limit(*label)) report["growth_limit"] = *limit;
     }

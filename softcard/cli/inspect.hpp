@@ -15,7 +15,8 @@ namespace akv::softcard {
 // name of the drive's Disk, if that is known.
 //
 // These fields tell whether a card keeps its values: `epoch`, `watermark`, `aligned` (for direct I/O),
-// `fits_rdma`, and `growth_limit` if there is one. `other_format` is the result of describe_other_version().
+// `fits_rdma`, and `growth_limit` and `max_age` (in seconds) if the card has them. `other_format` is the
+// result of describe_other_version().
 //
 // Without `scan`, only the first block is read. With `scan`, the space that no card owns is also searched for
 // data. During the search, the current offset is printed on its own line every second.

@@ -66,6 +66,7 @@ struct ServeArguments {
   std::uint64_t max_keys{0};
   std::string index_memory;
   std::chrono::seconds::rep share_timeout_s{akv::kDefaultShareTimeout.count()};
+  std::chrono::seconds::rep max_age_s{0};
   std::string max_value{std::to_string(kDefaultMaxValueBytes >> 20U) + "M"};
   std::string in_capsule{"260K"};
   std::string buffer_memory{"1G"};
@@ -177,6 +178,11 @@ void add_store_options(CLI::App& serve, ServeArguments& arguments) {
                   "Idle time after which a fair share no longer protects a block; 0 turns shares off")
       ->check(CLI::Range(0, 365 * 86400))
       ->capture_default_str();
+  serve
+      .add_option("--max-age", arguments.max_age_s,
+                  "Erase every value, even a deleted one, within this time of its Store (default: no limit)")
+      ->type_name("SECONDS")
+      ->check(CLI::Range(std::chrono::seconds::rep{1}, kLongestMaxAge.count()));
   serve
       .add_option("--max-value", arguments.max_value,
                   "Maximum value size in bytes; at most 8M is used with RDMA")
@@ -412,6 +418,7 @@ void apply_store_options(const ServeArguments& arguments, CardConfig& card) {
         std::clamp(keys, default_max_keys(0), default_max_keys(card.capacity * card.files.size()));
   }
   card.share_timeout = std::chrono::seconds(arguments.share_timeout_s);
+  card.max_age = std::chrono::seconds(arguments.max_age_s);
   card.max_value_bytes = static_cast<std::uint32_t>(
       size_between("max-value", arguments.max_value, kMinValueBytes, kMaxValueBytes, "4K to 1G"));
 }

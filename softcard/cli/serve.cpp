@@ -17,6 +17,7 @@
 #include <vector>
 
 #include "base/disposal.hpp"
+#include "base/erasure.hpp"
 #include "base/events.hpp"
 #include "base/reactor.hpp"
 #include "base/release.hpp"
@@ -182,6 +183,7 @@ CardFileSpec file_spec_of(const CardConfig& card, const ServeOptions& options, c
                     .reuse_drives = card.reuse_drives,
                     .epoch = card.epoch,
                     .watermark = read_watermark(card),
+                    .max_age = card.max_age,
                     .discarded_formats = options.discarded_formats,
                     .previous_paths = starting.files};
   spec.before_discard = [spec, tokens = options.discard_tokens](const std::vector<Loss>& losses) {
@@ -192,7 +194,8 @@ CardFileSpec file_spec_of(const CardConfig& card, const ServeOptions& options, c
 
 Storage open_storage(const CardConfig& card, const CardFileSpec& spec) {
   if (card.files.empty()) {
-    auto store = std::make_unique<MemoryStore>(card.capacity, card.max_value_bytes, card.share_timeout);
+    auto store =
+        std::make_unique<MemoryStore>(card.capacity, card.max_value_bytes, card.share_timeout, card.max_age);
     return {std::move(store), nullptr};
   }
   auto store = std::make_unique<FileStore>(spec, card.share_timeout);
@@ -336,6 +339,7 @@ void log_ready(const CardConfig& card, const Address& address, const Store& stor
 
 void run_card(const ServeOptions& options) {
   tune_malloc();
+  erases_used_buffers = options.card.max_age.count() != 0;
   const CardConfig card = fit_process_limits(options);
   const CardRecord starting = starting_record(options);
   const CardRegistration registration(options.state_dir, starting);

@@ -8,6 +8,9 @@
 #include <optional>
 #include <span>
 
+#include "base/erasure.hpp"
+#include "softcard/common/max_age.hpp"
+
 namespace akv::softcard {
 
 class Reservation;
@@ -16,7 +19,11 @@ using SharedBytes = std::shared_ptr<std::byte[]>;
 
 // Allocates an uninitialized buffer. Throws std::bad_alloc.
 [[nodiscard]] inline SharedBytes allocate_bytes(std::size_t bytes) {
-  return std::make_shared_for_overwrite<std::byte[]>(bytes);
+  if (!erases_used_buffers) return std::make_shared_for_overwrite<std::byte[]>(bytes);
+  return {new std::byte[bytes], [bytes](std::byte* buffer) {
+            erase_used_buffer({buffer, bytes});
+            delete[] buffer;
+          }};
 }
 
 struct Value {
@@ -24,6 +31,7 @@ struct Value {
   std::uint32_t size{0};
   std::size_t memory{0};               // size of the underlying allocation; 0 if equal to `size`
   std::optional<std::uint32_t> crc{};  // CRC-32C of the bytes, if it is known
+  CardTime accepted{kUnknownTime};     // when the value's age was 0; set only under a maximum age
 
   // Returns the bytes of memory that this value keeps allocated.
   [[nodiscard]] std::size_t held() const noexcept { return std::max<std::size_t>(size, memory); }

@@ -10,13 +10,19 @@ namespace akv::softcard {
 namespace {
 
 struct AlignedDeleter {
-  std::byte* memory;
-  void operator()(std::byte*) const noexcept { ::operator delete(memory); }
+  std::span<std::byte> memory;
+  void operator()(std::byte*) const noexcept {
+    erase_used_buffer(memory);
+    ::operator delete(memory.data());
+  }
 };
 
 struct HugeBufferDeleter {
   std::span<std::byte> buffer;
-  void operator()(std::byte*) const noexcept { release_huge_buffer(buffer); }
+  void operator()(std::byte*) const noexcept {
+    erase_used_buffer(buffer);
+    release_huge_buffer(buffer);
+  }
 };
 
 }  // namespace
@@ -32,7 +38,7 @@ SharedBytes allocate_aligned(std::size_t bytes) {
   void* aligned = memory;
   auto space = aligned_allocation_bytes(bytes);
   std::align(kDirectAlign, round_up(bytes, kDirectAlign), aligned, space);
-  return {static_cast<std::byte*>(aligned), AlignedDeleter{memory}};
+  return {static_cast<std::byte*>(aligned), AlignedDeleter{{memory, aligned_allocation_bytes(bytes)}}};
 }
 
 bool has_record_layout(const Value& value) noexcept {

@@ -116,6 +116,7 @@ void FileWorkers::run_writer() {
         store_.start(std::move(work.request));
       }
     }
+    store_.expire();
     store_.poll();
     if (batch.empty() && !wait_for_writes()) break;
   }
@@ -138,7 +139,9 @@ std::vector<FileWorkers::Work> FileWorkers::take_writes() {
 
 bool FileWorkers::wait_for_writes() {
   std::array sources{pollfd{writes_ready_.get(), POLLIN, 0}, pollfd{store_.file().queue().fd(), POLLIN, 0}};
-  ::poll(sources.data(), sources.size(), store_.is_reclaiming() ? kReclaimPollMs : -1);
+  const auto until_expiry = store_.until_expiry();
+  const int timeout_ms = until_expiry ? static_cast<int>(until_expiry->count()) : -1;
+  ::poll(sources.data(), sources.size(), store_.is_reclaiming() ? kReclaimPollMs : timeout_ms);
   if (sources[0].revents != 0) clear_eventfd(writes_ready_);
   const std::lock_guard lock(mutex_);
   return !stopping_;

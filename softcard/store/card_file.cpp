@@ -268,6 +268,23 @@ bool CardFile::overwrite(std::uint64_t offset, std::span<const std::byte> blocks
   return succeeded(write_together(offset, {&vector, 1}));
 }
 
+bool CardFile::zero(std::uint32_t segment, std::span<const Extent> extents) const {
+  return std::ranges::all_of(extents, [&](const Extent& extent) {
+    const auto parts = extents_on_drives(
+        set_.layout.striping(), set_.layout.file_offset(segment, extent.begin), extent.end - extent.begin);
+    return succeeded(run_together(parts.size(), [&](std::size_t index) {
+      const DriveIo& part = parts[index];
+      return set_.drives[part.drive]->zero(part.offset, part.bytes);
+    }));
+  });
+}
+
+bool CardFile::record_clock(const ClockMark& mark) noexcept {
+  await_queue();
+  return succeeded(run_together(set_.drives.size(),
+                                [&](std::size_t index) { return set_.drives[index]->record_clock(mark); }));
+}
+
 bool CardFile::sync() const noexcept {
   return succeeded(
       run_together(set_.drives.size(), [this](std::size_t index) { return set_.drives[index]->sync(); }));

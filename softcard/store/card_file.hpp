@@ -103,6 +103,11 @@ class CardFile {
   // Writes `blocks`, whose offset, size and address must be aligned as for read_shared(). Returns false on an
   // I/O error. Thread-safe.
   [[nodiscard]] bool overwrite(std::uint64_t offset, std::span<const std::byte> blocks) const noexcept;
+  // Makes parts of a segment read as zeros. Returns false and sets errno on an I/O error. Throws
+  // std::bad_alloc.
+  [[nodiscard]] bool zero(std::uint32_t segment, std::span<const Extent> extents) const;
+  // Writes `mark` to the labels. Returns false and sets errno on an I/O error. Only the writer may call this.
+  [[nodiscard]] bool record_clock(const ClockMark& mark) noexcept;
   // Makes all finished writes durable. Returns false and sets errno on an I/O error. Thread-safe.
   [[nodiscard]] bool sync() const noexcept;
 

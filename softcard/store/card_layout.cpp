@@ -121,6 +121,7 @@ Superblock plan_layout(const CardFileSpec& spec, std::size_t drives) {
     plan.stripe_bytes = static_cast<std::uint32_t>(std::bit_floor(stripe_bytes));
   }
   plan.epoch = spec.epoch;
+  plan.max_age_s = static_cast<std::uint64_t>(spec.max_age.count());
   plan.capacity = spec.capacity;
   plan.max_value_bytes = value_limit(spec);
   if (plan.max_value_bytes < kMinValueBytes) {
@@ -168,12 +169,15 @@ std::optional<std::string> reason_to_format(const Superblock& found, std::uint64
   if (segments_in(spec.capacity, found) < found.segments) return "--capacity was lowered";
   if (const auto limit = growth_limit(found); limit && spec.capacity > std::max(*limit, found.capacity))
     return "the segments are too small to grow" + from_to(found.capacity, spec.capacity) + " bytes";
+  if (spec.max_age.count() != 0 && found.max_age_s == 0)
+    return "--max-age is new, and the age of the blocks is unknown";
   if (is_discarded(found, spec)) return "its blocks were discarded";
   return std::nullopt;
 }
 
 Superblock extend_layout(const Superblock& found, const CardFileSpec& spec) noexcept {
   Superblock plan = found;
+  plan.max_age_s = static_cast<std::uint64_t>(spec.max_age.count());
   plan.capacity = spec.capacity;
   plan.segments = static_cast<std::uint32_t>(segments_in(spec.capacity, found));
   if (min_segment_bytes(value_limit(spec), found.align) <= found.segment_bytes)

@@ -32,6 +32,12 @@ struct SyncLimits {
   std::uint32_t spare_segments{1};     // segments that a full card erases in advance
 };
 
+// A range of bytes in a segment.
+struct Extent {
+  std::uint64_t begin{0};
+  std::uint64_t end{0};
+};
+
 struct Loss;
 
 struct CardFileSpec {
@@ -54,6 +60,10 @@ struct CardFileSpec {
   // A number that rises with each clear of a namespace. A label with a higher number shows that the record of
   // a clear was lost, so the card starts empty. Without a value, the label's number is ignored.
   std::optional<std::uint64_t> watermark{};
+  // No value stays on the drives for longer; 0 turns the limit off. A card that last ran without a limit
+  // starts empty.
+  std::chrono::seconds max_age{0};
+  MaxAge::ReadClocks read_clocks{read_host_clocks};  // for tests
   // Called repeatedly with the unavailable drives while the card waits for them, and with an empty list when
   // the wait is over. The callback may throw to abort the wait.
   std::function<void(const std::vector<DriveProblem>&)> on_waiting{};

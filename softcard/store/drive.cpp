@@ -27,6 +27,7 @@
 #include "softcard/store/card_layout.hpp"
 #include "softcard/store/file_locks.hpp"
 #include "softcard/store/trusted_path.hpp"
+#include "softcard/store/zero_range.hpp"
 
 namespace akv::softcard {
 namespace {
@@ -42,6 +43,7 @@ constexpr std::uint64_t kMaxBlankSamples = 65536;
 constexpr std::uint64_t kSpaceTestBytes = std::uint64_t{4} << 20U;
 // A running card's self-test changes a test block within this time.
 constexpr std::chrono::milliseconds kRemoteCardWait{1500};
+constexpr std::uint64_t kZeroStepBytes = std::uint64_t{64} << 20U;
 constexpr int kLabelChanged = EMEDIUMTYPE;
 constexpr const char* kNotACard = "is not a card file; remove it or use another path";
 
@@ -333,6 +335,22 @@ void Drive::release(std::uint64_t begin, std::uint64_t end) {
     log_event(Level::warning, "space_not_released", {{"errno", errno}, {"path", path_.string()}});
 }
 
+// A device may have to write the zeros, so each call is kept short enough not to count as hung.
+int Drive::zero(std::uint64_t offset, std::uint64_t bytes) noexcept {
+  if (label_in_doubt_) {
+    if (const int error = verify_label()) return error;
+  }
+  const std::uint64_t end = offset + bytes;
+  while (offset < end) {
+    const std::uint64_t next = std::min(end, round_up(offset + 1, kZeroStepBytes));
+    const auto fault = faults_ == nullptr ? std::nullopt : faults_->peek(FaultOp::file_write, position_);
+    const auto zero_step = [&] { return zero_range(fd_.get(), device_, offset, next, bytes_written_); };
+    if (const int error = perform(FaultOp::file_write, fault, zero_step)) return error;
+    offset = next;
+  }
+  return 0;
+}
+
 // The label fits in one sector, so a power cut leaves either the old label or the new label. The first sync
 // makes the file's size durable before the label is written.
 void Drive::write_label(Superblock label) {
@@ -354,6 +372,7 @@ void Drive::join(const Superblock& layout, std::size_t position, FaultInjector* 
   // of any size.
   if (size_ == 0) open_test_descriptor(O_RDWR);
   layout_ = layout;
+  clock_ = layout.clock;
   position_ = position;
   faults_ = faults;
   speed_test_buffer_ = allocate_aligned(layout.stripe_bytes);
@@ -452,16 +471,28 @@ void Drive::record_node() {
 void Drive::raise_watermark(std::uint64_t watermark) {
   if (watermark <= std::max(watermark_, layout_.watermark)) return;
   const std::lock_guard lock(self_test_mutex_);
-  if (verify_label() != 0) return;
+  if (rewrite_label(watermark, clock_) == 0) watermark_ = watermark;
+}
+
+int Drive::record_clock(const ClockMark& mark) {
+  const std::lock_guard lock(self_test_mutex_);
+  clock_ = mark;
+  return rewrite_label(std::max(watermark_, layout_.watermark), mark);
+}
+
+// Requires self_test_mutex_.
+int Drive::rewrite_label(std::uint64_t watermark, const ClockMark& clock) {
+  if (const int error = verify_label()) return error;
   Superblock label = layout_;
   label.position = static_cast<std::uint16_t>(position_);
   label.watermark = watermark;
+  label.clock = clock;
   try {
     write_label(label);
-  } catch (const std::system_error&) {
-    return;
+  } catch (const std::system_error& error) {
+    return error.code().value();
   }
-  watermark_ = watermark;
+  return 0;
 }
 
 void Drive::end_lent_read(std::uint64_t bytes) noexcept {

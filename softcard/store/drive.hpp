@@ -85,6 +85,8 @@ class Drive {
   // Frees and zeroes the byte range [begin, end) after the card has shrunk. If the card grew again, it would
   // mistake nonzero bytes in the range for foreign data.
   void release(std::uint64_t begin, std::uint64_t end);
+  // Makes a byte range read as zeros, and keeps its space reserved. With `direct`, the range must be aligned.
+  [[nodiscard]] int zero(std::uint64_t offset, std::uint64_t bytes) noexcept;
   // Writes `label`, after filling in the drive's ID, the recorded device node and the CRC. Returns when the
   // label is durable. Throws std::system_error.
   void write_label(Superblock label);
@@ -116,6 +118,8 @@ class Drive {
   // Writes `watermark` to the label, unless the label already has that number or a higher one. After a
   // failure, which the self-test reports, the next call tries again.
   void raise_watermark(std::uint64_t watermark);
+  // Writes `mark` to the label.
+  [[nodiscard]] int record_clock(const ClockMark& mark);
   // Returns true from an I/O error until the label has been verified again.
   [[nodiscard]] bool is_label_in_doubt() const noexcept { return label_in_doubt_; }
   // Returns true from an I/O that failed with ENOSPC or EDQUOT until self_test() finds space again.
@@ -157,6 +161,7 @@ class Drive {
   [[nodiscard]] int uncached_fd() const noexcept { return test_fd_ ? test_fd_.get() : fd_.get(); }
   [[nodiscard]] bool read_label();
   [[nodiscard]] int verify_label() noexcept;
+  [[nodiscard]] int rewrite_label(std::uint64_t watermark, const ClockMark& clock);
   template <typename Io>
   [[nodiscard]] int perform(FaultOp op, const std::optional<Fault>& fault, const Io& io) noexcept;
   [[nodiscard]] int transfer_all(FaultOp op, std::uint64_t offset, std::span<iovec> vectors) noexcept;
@@ -187,6 +192,7 @@ class Drive {
   std::atomic<bool> suspect_{false};  // I/O has failed since is_down() last found the drive working
   std::atomic<bool> label_in_doubt_{false};
   std::uint64_t watermark_{0};       // the latest number that raise_watermark() wrote
+  ClockMark clock_;                  // as in the label; guarded by self_test_mutex_
   std::atomic<int> space_error_{0};  // ENOSPC or EDQUOT while the drive is full
   std::uint64_t bytes_synced_{0};  // bytes_written_ at the self-test's last sync; guarded by self_test_mutex_
   std::atomic<std::uint64_t> bytes_read_{0};

@@ -301,26 +301,39 @@ void write_labels(Superblock label, const std::vector<Drive*>& drives) {
   }
 }
 
+// Returns the bytes that a card has claimed on a labelled drive. If the label is damaged, the configured
+// capacity is assumed.
+std::uint64_t owned_bytes(const Drive& drive, const CardFileSpec& spec) {
+  const Superblock& label = *drive.label();
+  return std::min(drive.size(), label.crc == superblock_crc(label) ? label.capacity : spec.capacity);
+}
+
+// Zeroes what earlier layouts may have left beyond the segments of `layout`, where Expiry does not look. The
+// range includes the last row of stripes, which the segments fill only in part.
+void zero_beyond_segments(Drive& drive, const Superblock& layout, std::uint64_t owned) {
+  const auto begin = layout.test_offset() - layout.stripe_bytes;
+  const auto end = std::max(layout.file_bytes(), owned);
+  if (const int error = drive.zero(begin, end / kDirectAlign * kDirectAlign - begin))
+    throw std::system_error(error, std::generic_category(), "cannot erase file " + drive.path().string());
+}
+
 // Formats the drives as an empty card. The new salt invalidates the CRCs of all earlier records.
+// `used_bytes` is the part of each drive that a running card has used.
 Superblock format(const std::vector<Drive*>& drives, const CardFileSpec& spec, std::uint64_t previous_number,
-                  bool just_dropped) {
+                  bool just_dropped, std::uint64_t used_bytes = 0) {
   Superblock layout = plan_layout(spec, drives.size());
   layout.salt = random_salt();
   // Using the current time keeps the format number increasing even if all labels were erased.
   const auto now = std::chrono::system_clock::now().time_since_epoch() / std::chrono::microseconds(1);
   layout.format_number = std::max(previous_number + 1, static_cast<std::uint64_t>(now));
   layout.just_dropped = just_dropped ? 1 : 0;
-  for (Drive* const drive : drives)
+  for (Drive* const drive : drives) {
     drive->require_space(layout.file_bytes());
+    const auto owned = std::max(used_bytes, drive->label() ? owned_bytes(*drive, spec) : 0);
+    if (layout.max_age_s != 0) zero_beyond_segments(*drive, layout, owned);
+  }
   write_labels(layout, drives);
   return layout;
-}
-
-// Returns the bytes that a card has claimed on a labelled drive. If the label is damaged, the configured
-// capacity is assumed.
-std::uint64_t owned_bytes(const Drive& drive, const CardFileSpec& spec) {
-  const Superblock& label = *drive.label();
-  return std::min(drive.size(), label.crc == superblock_crc(label) ? label.capacity : spec.capacity);
 }
 
 // Claims `needed` bytes of a labelled drive, and returns `spec.capacity`. If the space is unavailable, logs
@@ -398,7 +411,9 @@ Superblock extend(const DriveSet& set, const Superblock& found, const CardFileSp
            drive->label()->max_value_bytes == layout.max_value_bytes;
   };
   const bool is_resized = !std::ranges::all_of(set.drives, is_current);
-  if (is_resized || found.just_dropped != 0) write_labels(layout, pointers_to(set));
+  const auto has_limit = [&](const auto& drive) { return drive->label()->max_age_s == layout.max_age_s; };
+  if (is_resized || found.just_dropped != 0 || !std::ranges::all_of(set.drives, has_limit))
+    write_labels(layout, pointers_to(set));
   if (is_resized)
     log_event(Level::info, "store_resized", {{"from", found.capacity}, {"to", layout.capacity}});
   return layout;
@@ -468,7 +483,7 @@ void drop_drives(const DriveSet& set, CardFileSpec spec, const std::vector<std::
   for (const std::size_t position : dropped)
     std::erase(kept, set.drives[position].get());
   spec.capacity = set.layout.capacity;
-  format(kept, spec, set.layout.format_number, /*just_dropped=*/true);
+  format(kept, spec, set.layout.format_number, /*just_dropped=*/true, set.layout.file_bytes());
 }
 
 }  // namespace akv::softcard

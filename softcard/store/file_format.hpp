@@ -18,9 +18,16 @@
 // A power cut may lose any part of the newest segments, so recovery verifies all their values. The header of
 // the newest segment says where those segments begin. Older segments have been synced, except for stale
 // marks.
+//
+// Under a maximum age, each record has a stamp that says when its value was accepted, and expired records are
+// zeroed in place (expiry.hpp). A sealed segment is zero outside its header, records and footer. A free
+// segment may hold anything, unless it starts with kZeroedMagic. The fields for all this were once reserved,
+// so a release that does not know them reads the card, and its own records have an unknown age.
 #pragma once
 
+#include <algorithm>
 #include <array>
+#include <bit>
 #include <cstddef>
 #include <cstdint>
 
@@ -30,6 +37,7 @@
 #include "nvme/kv.hpp"
 #include "nvme/local_io.hpp"
 #include "nvme/wire.hpp"
+#include "softcard/common/max_age.hpp"
 
 namespace akv::softcard {
 
@@ -39,6 +47,7 @@ inline constexpr std::uint64_t kDirectAlign = nvme::kDriveBlockBytes;
 inline constexpr std::uint32_t kFileVersion = 9;
 inline constexpr std::uint32_t kTestBlocks = 2;             // of kDirectAlign bytes, for the self-test
 inline constexpr std::uint32_t kSegmentMagic = 0x47455341;  // "ASEG"
+inline constexpr std::uint32_t kZeroedMagic = 0x52455A41;   // "AZER"
 inline constexpr std::uint32_t kTrailerMagic = 0x444E4541;  // "AEND"
 inline constexpr std::uint32_t kRecordMagic = 0x43455241;   // "AREC"
 // XORed into a record's or table entry's CRC to mark it stale.
@@ -86,7 +95,9 @@ struct Superblock {
   // See CardFileSpec for `epoch` and `watermark`.
   std::uint64_t epoch{0};
   std::uint64_t watermark{0};
-  std::uint8_t reserved[112]{};
+  std::uint64_t max_age_s{0};  // the limit of the card's last run, or 0 if that run stamped no records
+  ClockMark clock{};
+  std::uint8_t reserved[72]{};
 
   [[nodiscard]] std::uint64_t total_capacity() const noexcept { return capacity * drives; }
   [[nodiscard]] Striping striping() const noexcept { return {stripe_bytes, drives}; }
@@ -110,6 +121,36 @@ struct Superblock {
 static_assert(sizeof(Superblock) == 256 && offsetof(Superblock, crc) == 68 &&
               offsetof(Superblock, drives) == 90);
 
+// Converts between times and the 16-bit stamps of one segment's records. Stamp 0 stands for an unknown time.
+struct StampScale {
+  static constexpr std::int64_t kMaxStamp = UINT16_MAX;
+
+  // Returns a scale from one limit before `now` to at least two limits after it. The ticks of all segments
+  // coincide, so a record that is copied again and again is rounded only once.
+  [[nodiscard]] static constexpr StampScale around(CardTime now, std::chrono::milliseconds limit) noexcept {
+    const auto tick = std::bit_ceil(static_cast<std::uint64_t>(4 * limit.count() / kMaxStamp + 1));
+    return {(static_cast<std::uint64_t>((now - limit).count()) / tick - 1) * tick, tick};
+  }
+
+  [[nodiscard]] constexpr CardTime time_of(std::uint16_t stamp) const noexcept {
+    if (stamp == 0 || tick_ms == 0) return kUnknownTime;
+    return CardTime(std::min<std::uint64_t>(base_ms + stamp * tick_ms, kMaxCardTime.count()));
+  }
+  // Rounds down, so a value never becomes younger.
+  [[nodiscard]] constexpr std::uint16_t stamp_of(CardTime time) const noexcept {
+    const auto ms = static_cast<std::uint64_t>(time.count());
+    if (tick_ms == 0 || ms < base_ms) return 0;
+    return static_cast<std::uint16_t>(std::min<std::uint64_t>((ms - base_ms) / tick_ms, kMaxStamp));
+  }
+  // Returns true if values of any age up to `limit` get an accurate stamp at the time `now`.
+  [[nodiscard]] constexpr bool suits(CardTime now, std::chrono::milliseconds limit) const noexcept {
+    return tick_ms == around(now, limit).tick_ms && stamp_of(now - limit) > 0 && stamp_of(now) < kMaxStamp;
+  }
+
+  std::uint64_t base_ms{0};  // a CardTime
+  std::uint64_t tick_ms{0};  // 0 if the records have no stamps
+};
+
 struct SegmentHeader {
   std::uint32_t magic{kSegmentMagic};
   std::uint32_t reserved{0};
@@ -117,7 +158,8 @@ struct SegmentHeader {
   std::uint64_t previous_sequence{0};  // sequence number of the previous segment
   std::uint64_t previous_used{0};      // end offset of that segment's records
   std::uint64_t first_unsynced{0};     // segments with a lower sequence number have been synced
-  std::uint8_t padding[20]{};
+  StampScale scale{};
+  std::uint8_t padding[4]{};
   std::uint32_t crc{0};  // see header_crc()
 };
 static_assert(sizeof(SegmentHeader) == kRecordAlign && offsetof(SegmentHeader, crc) == 60);
@@ -128,7 +170,7 @@ struct RecordHeader {
   std::uint32_t magic{kRecordMagic};
   RecordKind kind{RecordKind::value};
   std::uint8_t key_length{0};
-  std::uint16_t reserved{0};
+  std::uint16_t stamp{0};     // see StampScale
   std::uint64_t sequence{0};  // the segment's sequence number
   std::uint32_t value_bytes{0};
   std::uint32_t value_crc{0};
@@ -147,7 +189,7 @@ struct TableEntry {
   std::uint32_t value_bytes{0};
   std::uint8_t key_length{0};
   RecordKind kind{RecordKind::value};
-  std::uint16_t reserved{0};
+  std::uint16_t stamp{0};
   Lineage lineage{};
   std::uint32_t crc{0};  // salted with salt + segment sequence; see kStaleMask
 
@@ -192,6 +234,7 @@ void seal(T& header, std::uint64_t salt) noexcept {
                    .value_bytes = record.value_bytes,
                    .key_length = record.key_length,
                    .kind = record.kind,
+                   .stamp = record.stamp,
                    .lineage = record.lineage};
   seal(entry, salt + record.sequence);
   return entry;

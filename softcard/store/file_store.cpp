@@ -17,19 +17,31 @@ namespace {
 
 constexpr unsigned kMaxWriteAttempts = 3;
 
+std::unique_ptr<MaxAge> resume_max_age(const DriveSet& set, const CardFileSpec& spec) {
+  if (spec.max_age.count() == 0) return nullptr;
+  std::vector<ClockMark> marks;
+  for (const auto& drive : set.drives) {
+    if (drive->label() && drive->label()->salt == set.layout.salt) marks.push_back(drive->label()->clock);
+  }
+  return std::make_unique<MaxAge>(spec.max_age, marks, spec.read_clocks);
+}
+
 }  // namespace
 
 FileStore::FileStore(const CardFileSpec& spec, std::chrono::seconds share_timeout)
     : file_(spec),
       layout_(file_.superblock()),
       sync_limits_(spec.sync_limits.value_or(plan_sync_limits(layout_, spec.direct))),
+      max_age_(resume_max_age(file_.drive_set(), spec)),
+      erasures_(max_age_ ? std::make_unique<EraseSchedule>(*max_age_, layout_.segments) : nullptr),
       segments_(layout_.segments, layout_.segment_bytes),
       index_(layout_, spec.max_keys == 0 ? default_max_keys(layout_.total_capacity()) : spec.max_keys,
-             share_timeout, segments_),
+             share_timeout, segments_, max_age_.get()),
       lender_(file_, segments_, index_),
       reader_(file_),
-      writer_(file_, segments_, sync_limits_.unsynced_segments) {
+      writer_(file_, segments_, sync_limits_.unsynced_segments, erasures_.get()) {
   recover(file_, segments_, index_, writer_);
+  if (erasures_) expiry_.emplace(file_, segments_, index_, writer_, *erasures_);
   const SegmentInfo active = segments_.active();
   bool writable = active.sequence == 0 ? writer_.rotate() : ensure_spares();
   // A gateway may still be reading a record that the previous run lent. If recovery found that record
@@ -65,6 +77,10 @@ StoreStats FileStore::stats() const noexcept {
   stats.disk_bytes = file_.disk_bytes();
   stats.pinned_segments = segments_.pinned_segments();
   stats.io_engine = file_.queue().engine();
+  if (expiry_) {
+    stats.oldest = erasures_->oldest();
+    stats.erase_error = expiry_->error();
+  }
   return stats;
 }
 
@@ -77,8 +93,7 @@ void FileStore::flush() {
 // Reads without a lock, so the record may be relocated or evicted concurrently. A failed read means
 // corruption only if the index still points to the same location. Otherwise the read is retried.
 nvme::Status FileStore::get(const nvme::KvKey& key, Value& value) {
-  while (const auto location = index_.locate(key)) {
-    if (!location->entry.live()) break;
+  while (const auto location = index_.locate_served(key)) {
     const RecordState state = reader_.read_value(*location, value);
     if (state == RecordState::valid) {
       index_.on_read(*location);
@@ -103,8 +118,8 @@ nvme::Status FileStore::get(const nvme::KvKey& key, Value& value) {
 
 bool FileStore::start_get(DriveQueue& queue, const nvme::KvKey& key, QueuedGet& get,
                           void* tag) const noexcept {
-  const auto location = file_.can_queue(FaultOp::file_read) ? index_.locate(key) : std::nullopt;
-  if (!location || !location->entry.live()) return false;
+  const auto location = file_.can_queue(FaultOp::file_read) ? index_.locate_served(key) : std::nullopt;
+  if (!location) return false;
   get.location = *location;
   const auto& entry = location->entry;
   try {
@@ -118,6 +133,8 @@ bool FileStore::start_get(DriveQueue& queue, const nvme::KvKey& key, QueuedGet& 
 
 bool FileStore::finish_get(const QueuedGet& get, Value& value) noexcept {
   if (get.read.io.failed) return false;
+  // A slow read may have overlapped the erasure of its record.
+  if (max_age_ && !max_age_->is_served(get.location.accepted)) return false;
   // Reject the read if the segment was reused meanwhile, because an intact header may then be followed by new
   // data. Only the value's checksum would reveal the overwrite, and verify() may skip the checksum.
   if (segments_.info(get.location.entry.segment).sequence != get.location.sequence) return false;
@@ -153,6 +170,7 @@ nvme::Status FileStore::run(WriteRequest request) noexcept {
 
 // A key has at most one request in flight, so the index alone decides a request's status.
 void FileStore::start(WriteRequest request) noexcept {
+  if (max_age_ && request.value.accepted == kUnknownTime) request.value.accepted = max_age_->now();
   while (is_staged(request.key) || !retries_.empty()) {
     if (retries_.empty()) finish_oldest_write();
     retry_failed();
@@ -164,6 +182,24 @@ void FileStore::poll() noexcept {
   do {
     retry_failed();
   } while (advance());
+}
+
+// A segment is expedited if one of its records lacks a stale mark, so it must leave the log before the
+// records that have superseded its own.
+void FileStore::expire() noexcept {
+  if (!expiry_ || !expiry_->is_due()) return;
+  drain();
+  try {
+    while (segments_.has_expedited() && reclaim()) {
+    }
+  } catch (const std::bad_alloc&) {
+    return;
+  }
+  expiry_->run();
+}
+
+std::optional<std::chrono::milliseconds> FileStore::until_expiry() const noexcept {
+  return expiry_ ? std::optional(expiry_->until_next_check()) : std::nullopt;
 }
 
 void FileStore::drain() noexcept {
@@ -259,9 +295,8 @@ void FileStore::on_written(const Staged& staged) noexcept {
 // they are marked stale. A failed copy is not retried, because no space is reserved for a second attempt.
 void FileStore::on_write_failed(Write& write) noexcept {
   const int error = errno;
-  const SegmentInfo active = segments_.active();
   for (const Staged& staged : write)
-    writer_.mark_stale({IndexEntry::of(staged.record.entry, active.index), active.sequence});
+    writer_.abandon(staged.record.entry);
   writer_.await_marks();
   for (Staged& staged : write) {
     if (!staged.original) retry_or_fail(std::move(staged.attempt), error);
@@ -392,8 +427,8 @@ bool FileStore::start_reclaim() {
   auto records = reader_.list_records(segments_.info(*segment));
   std::vector<Location> live;
   for (const TableEntry& record : records) {
-    const auto location = index_.locate(record.kv_key());
-    if (location && location->entry.live() && location->entry.same_location(IndexEntry::of(record, *segment)))
+    const auto location = index_.locate_served(record.kv_key());
+    if (location && location->entry.same_location(IndexEntry::of(record, *segment)))
       live.push_back(*location);
   }
   auto copies = std::make_unique<CopyReader>(file_, std::move(live));
@@ -446,9 +481,8 @@ bool FileStore::advance_reclaim() noexcept try {
 // would supersede the newer record in the log. Also skips the copy if the log has no space for it.
 void FileStore::write_copy(CopyReader::Copy copy) {
   const nvme::KvKey& key = copy.original.entry.key;
-  const auto current = index_.locate(key);
-  const bool is_current =
-      current && current->entry.live() && current->entry.same_location(copy.original.entry);
+  const auto current = index_.locate_served(key);
+  const bool is_current = current && current->entry.same_location(copy.original.entry);
   if (!is_current || is_staged(key)) return;
   if (!writer_.fits(record_bytes(copy.value.size, layout_.align), 1)) {
     while (staged_ > 0)

@@ -12,6 +12,7 @@
 #include "softcard/common/log_rate_limiter.hpp"
 #include "softcard/store/card_file.hpp"
 #include "softcard/store/copy_reader.hpp"
+#include "softcard/store/expiry.hpp"
 #include "softcard/store/lender.hpp"
 #include "softcard/store/log_reader.hpp"
 #include "softcard/store/log_writer.hpp"
@@ -44,7 +45,7 @@ class FileStore final : public Store {
     CardFile::QueuedRead read;
   };
 
-  // Opens the file and rebuilds the index. Throws the same exceptions as CardFile.
+  // Opens the file, rebuilds the index and erases what has expired. Throws the same exceptions as CardFile.
   explicit FileStore(const CardFileSpec& spec, std::chrono::seconds share_timeout = kDefaultShareTimeout);
   // Waits for the I/O in flight, but does not finish the requests.
   ~FileStore() override { file_.await_queue(); }
@@ -54,6 +55,7 @@ class FileStore final : public Store {
   [[nodiscard]] std::optional<std::uint32_t> find(const nvme::KvKey& key) const override {
     return index_.find(key);
   }
+  [[nodiscard]] const MaxAge* max_age() const noexcept override { return max_age_.get(); }
   [[nodiscard]] Lender* lender() noexcept override { return &lender_; }
   [[nodiscard]] bool touch(const nvme::KvKey& key, EvictionPolicy::Use use) override {
     return index_.touch(key, use);
@@ -75,6 +77,10 @@ class FileStore final : public Store {
   [[nodiscard]] bool is_reclaiming() const noexcept { return victim_.has_value(); }
   // Like poll(), but blocks until all requests, copies and stale marks have finished.
   void drain() noexcept;
+  // Erases some of the values that are about to reach the maximum age, if there are any. Call this again
+  // within until_expiry(), which is nullopt without a limit.
+  void expire() noexcept;
+  [[nodiscard]] std::optional<std::chrono::milliseconds> until_expiry() const noexcept;
 
   // Starts a read on the caller's queue. When the read completes, CardFile::on_completion() returns a
   // QueuedIo that carries `tag`. If start_get() or finish_get() returns false, the caller must fall back to
@@ -148,11 +154,14 @@ class FileStore final : public Store {
   CardFile file_;
   const Superblock layout_;
   const SyncLimits sync_limits_;
+  const std::unique_ptr<MaxAge> max_age_;  // null without a limit, like erasures_
+  const std::unique_ptr<EraseSchedule> erasures_;
   SegmentManager segments_;
   RecordIndex index_;
   Lender lender_;
   LogReader reader_;
   LogWriter writer_;
+  std::optional<Expiry> expiry_;
   std::deque<Write> writes_;     // started and not finished, oldest first
   Write unsent_;                 // the last records of the log, whose write has not been started
   std::size_t staged_{0};        // number of records in writes_ and unsent_

@@ -20,14 +20,18 @@ namespace akv::softcard {
 // a restart would restore the old value.
 struct IndexEntry {
   nvme::KvKey key;
+  std::uint16_t stamp{0};  // see StampScale
   EvictionPolicy::Handle handle{EvictionPolicy::kNone};
   std::uint32_t segment{0};
   std::uint32_t unit{0};  // offset of the record in its segment, in units of kRecordAlign bytes
   std::uint32_t value_bytes{0};
 
   [[nodiscard]] static IndexEntry of(const TableEntry& record, std::uint32_t segment) noexcept {
-    return {
-        .key = record.kv_key(), .segment = segment, .unit = record.unit, .value_bytes = record.value_bytes};
+    return {.key = record.kv_key(),
+            .stamp = record.stamp,
+            .segment = segment,
+            .unit = record.unit,
+            .value_bytes = record.value_bytes};
   }
   [[nodiscard]] std::uint64_t offset() const noexcept { return unit * kRecordAlign; }
   [[nodiscard]] bool live() const noexcept { return handle != EvictionPolicy::kNone; }
@@ -41,6 +45,7 @@ static_assert(sizeof(IndexEntry) == 36);
 struct Location {
   IndexEntry entry;
   std::uint64_t sequence{0};
+  CardTime accepted{kUnknownTime};
 };
 
 class KeyIndex {

@@ -86,13 +86,13 @@ Borrower::~Borrower() {
   }
 }
 
-std::optional<nvme::RecordPlace> Borrower::lend(const nvme::KvKey& key, std::uint32_t max_bytes) {
+std::optional<LentRecord> Borrower::lend(const nvme::KvKey& key, std::uint32_t max_bytes) {
   const CardFile& file = lender_.file_;
   const Superblock& layout = file.superblock();
   if (loans_.size() >= DriveReader::kMaxReadsPerDrive * drives_.size() || !file.can_lend())
     return std::nullopt;
-  const auto location = lender_.index_.locate(key);
-  if (!location || !location->entry.live()) return std::nullopt;
+  const auto location = lender_.index_.locate_served(key);
+  if (!location) return std::nullopt;
   const IndexEntry& entry = location->entry;
   const auto offset = layout.file_offset(entry.segment, entry.offset());
   const nvme::RecordPlace place{offset / nvme::kDriveBlockBytes, entry.value_bytes};
@@ -117,7 +117,7 @@ std::optional<nvme::RecordPlace> Borrower::lend(const nvme::KvKey& key, std::uin
     return std::nullopt;
   }
   lender_.index_.on_read(*location);
-  return place;
+  return LentRecord{place, location->accepted};
 }
 
 bool Borrower::take_back(const nvme::ReturnedPart& part) {

@@ -25,6 +25,10 @@
 
 namespace akv::softcard {
 
+struct LentRecord : nvme::RecordPlace {
+  CardTime accepted{kUnknownTime};
+};
+
 // The lending state that all Borrowers of a card share. Thread-safe.
 class Lender {
  public:
@@ -80,7 +84,7 @@ class Borrower {
   // Returns nullopt if the card must handle the Retrieve itself: for example, if the key is absent, the value
   // is smaller than kMinLentBytes or larger than `max_bytes`, too many loans are outstanding, the record's
   // segment is being freed, or a drive has had an I/O error.
-  [[nodiscard]] std::optional<nvme::RecordPlace> lend(const nvme::KvKey& key, std::uint32_t max_bytes);
+  [[nodiscard]] std::optional<LentRecord> lend(const nvme::KvKey& key, std::uint32_t max_bytes);
   // Ends one loan of a record's part on one drive, which the gateway has finished reading. Returns false if
   // the part is not lent.
   [[nodiscard]] bool take_back(const nvme::ReturnedPart& part);

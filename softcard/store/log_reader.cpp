@@ -63,7 +63,8 @@ RecordState LogReader::verify(const Location& location, const SharedBytes& block
   value = {.bytes = std::shared_ptr<const std::byte[]>(blocks, body.data()),
            .size = entry.value_bytes,
            .memory = aligned_allocation_bytes(offset + entry.value_bytes),
-           .crc = found->header.value_crc};
+           .crc = found->header.value_crc,
+           .accepted = location.accepted};
   return RecordState::valid;
 }
 

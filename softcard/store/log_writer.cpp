@@ -14,9 +14,11 @@ namespace akv::softcard {
 // The first increment of the sequence number is large and random, to skip the unknown numbers of segments
 // whose headers were lost. If such a number were reused, the old records of that segment could pass as valid.
 // The large step also makes the first rotate() sync, which covers the unsynced writes of a killed card.
-LogWriter::LogWriter(CardFile& file, SegmentManager& segments, std::uint32_t max_unsynced_segments)
+LogWriter::LogWriter(CardFile& file, SegmentManager& segments, std::uint32_t max_unsynced_segments,
+                     EraseSchedule* erasures)
     : file_(file),
       segments_(segments),
+      erasures_(erasures),
       layout_(file.superblock()),
       sequence_step_(std::uint64_t{layout_.segments} + std::random_device{}()),
       schedule_(max_unsynced_segments),
@@ -32,7 +34,10 @@ void LogWriter::resume(SegmentInfo segment, SegmentScan scan) noexcept {
 }
 
 bool LogWriter::fits(std::uint64_t bytes, std::size_t records) const noexcept {
-  const auto total = segments_.active().record_bytes + bytes;
+  const SegmentInfo active = segments_.active();
+  if (erasures_ != nullptr && !active.scale.suits(erasures_->max_age().now(), erasures_->max_age().limit()))
+    return false;
+  const auto total = active.record_bytes + bytes;
   return appendable_ &&
          segment_bytes_for(total, table_.size() + records, layout_.align) <= layout_.segment_bytes;
 }
@@ -42,6 +47,7 @@ LogWriter::NewRecord LogWriter::reserve(RecordKind kind, const nvme::KvKey& key,
   const SegmentInfo active = segments_.active();
   RecordHeader header{.kind = kind,
                       .key_length = key.length,
+                      .stamp = active.scale.stamp_of(value.accepted),
                       .sequence = active.sequence,
                       .value_bytes = value.size,
                       .value_crc = value.crc ? *value.crc : crc32c(value.view()),
@@ -52,7 +58,18 @@ LogWriter::NewRecord LogWriter::reserve(RecordKind kind, const nvme::KvKey& key,
   table_.push_back(table_entry(header, layout_.align + active.record_bytes, layout_.salt));
   last_crc_ = header.crc;
   segments_.resize_active(active.record_bytes + record_bytes(value.size, layout_.align));
+  if (erasures_ != nullptr) erasures_->on_written(active.index, active.scale.time_of(header.stamp));
   return {header, table_.back()};
+}
+
+// The record's space may still hold an older value, so the table gives the record an unknown age.
+void LogWriter::abandon(const TableEntry& record) noexcept {
+  const SegmentInfo active = segments_.active();
+  if (erasures_ != nullptr) {
+    std::ranges::lower_bound(table_, record.unit, {}, &TableEntry::unit)->stamp = 0;
+    erasures_->on_written(active.index, kUnknownTime);
+  }
+  mark_stale({IndexEntry::of(record, active.index), active.sequence});
 }
 
 void LogWriter::seal_active() {
@@ -69,12 +86,23 @@ void LogWriter::seal_active() {
   for (std::size_t i = 0; i < table_.size(); ++i)
     nvme::write_wire(std::span(footer).subspan(i * sizeof(TableEntry)), table_[i]);
   nvme::write_wire(std::span(footer).last(layout_.align), trailer);
-  if (write_footer(layout_.file_offset(active.index, table_offset(layout_, trailer.records)), footer)) {
+  const auto offset = table_offset(layout_, trailer.records);
+  if (zero_residue(offset) && write_footer(layout_.file_offset(active.index, offset), footer)) {
     segments_.seal_active(trailer.records);
     appendable_ = false;
   } else if (const auto occurrences = seal_error_log_.count(); occurrences != 0) {
     log_event(Level::error, "segment_not_sealed", {{"segment", active.index}, {"times", occurrences}});
   }
+}
+
+// The new records have overwritten most of what a reused segment held, so only the rest needs zeroing.
+bool LogWriter::zero_residue(std::uint64_t footer_offset) {
+  const SegmentInfo active = segments_.active();
+  if (erasures_ == nullptr || !erasures_->contents(active.index).has_residue) return true;
+  file_.await_queue();
+  if (!file_.zero(active.index, extents_to_erase(layout_, table_, footer_offset))) return false;
+  erasures_->on_erased(active, table_, erasures_->contents(active.index).erased_through);
+  return true;
 }
 
 // A recovered segment may contain an old table whose trailer a power cut has lost. If a second power cut
@@ -100,9 +128,16 @@ bool LogWriter::rotate() {
                        .previous_sequence = previous.sequence,
                        .previous_used = layout_.align + previous.record_bytes,
                        .first_unsynced = schedule_.first_unsynced()};
+  if (erasures_ != nullptr)
+    header.scale = StampScale::around(erasures_->max_age().now(), erasures_->max_age().limit());
   seal(header, layout_.salt);
   if (!file_.write(layout_.file_offset(*next, 0), {nvme::wire_bytes(header)})) return false;
-  resume({.index = *next, .sequence = header.sequence}, {});
+  if (erasures_ != nullptr) {
+    // A power cut must not keep the header that declares the segment zeroed together with new records.
+    if (!erasures_->contents(*next).oldest && !file_.sync()) return false;
+    erasures_->on_opened(*next);
+  }
+  resume({.index = *next, .sequence = header.sequence, .scale = header.scale}, {});
   active_is_recovered_ = false;
   sequence_step_ = 1;
   return true;

@@ -9,6 +9,7 @@
 
 #include "softcard/common/log_rate_limiter.hpp"
 #include "softcard/store/card_file.hpp"
+#include "softcard/store/erase_schedule.hpp"
 #include "softcard/store/log_reader.hpp"
 #include "softcard/store/segment_manager.hpp"
 #include "softcard/store/stale_marker.hpp"
@@ -25,18 +26,24 @@ class LogWriter {
     TableEntry entry;
   };
 
-  // Throws std::system_error.
-  LogWriter(CardFile& file, SegmentManager& segments, std::uint32_t max_unsynced_segments);
+  // `erasures` is null without a maximum age. Throws std::system_error.
+  LogWriter(CardFile& file, SegmentManager& segments, std::uint32_t max_unsynced_segments,
+            EraseSchedule* erasures);
+
+  [[nodiscard]] EraseSchedule* erase_schedule() const noexcept { return erasures_; }
+  [[nodiscard]] const std::vector<TableEntry>& active_table() const noexcept { return table_; }
 
   // Makes a segment that recovery has scanned the active segment, so that it can be sealed or appended to.
   void resume(SegmentInfo segment, SegmentScan scan) noexcept;
 
   // Returns true if the active segment has space for `records` records of `bytes` in total, and for their
-  // table entries.
+  // table entries. Also returns false if the segment has been open for too long to stamp them.
   [[nodiscard]] bool fits(std::uint64_t bytes, std::size_t records) const noexcept;
   // Reserves space for a record in the active segment. Requires that the record fits. Before the next
-  // rotate(), the caller must write the record, and mark it as stale if the write fails.
+  // rotate(), the caller must write the record, and abandon() it if the write fails.
   [[nodiscard]] NewRecord reserve(RecordKind kind, const nvme::KvKey& key, const Value& value) noexcept;
+  // Marks a reserved record as stale, because its write has failed.
+  void abandon(const TableEntry& record) noexcept;
   // Makes fits() return false until the next rotate().
   void stop_appending() noexcept { appendable_ = false; }
 
@@ -62,6 +69,7 @@ class LogWriter {
   bool sync();
 
  private:
+  [[nodiscard]] bool zero_residue(std::uint64_t footer_offset);
   [[nodiscard]] bool write_footer(std::uint64_t offset, std::span<const std::byte> footer);
   [[nodiscard]] LogPosition position() const noexcept;
   [[nodiscard]] bool is_syncing() const;
@@ -70,6 +78,7 @@ class LogWriter {
 
   CardFile& file_;
   SegmentManager& segments_;
+  EraseSchedule* const erasures_;
   const Superblock layout_;
   std::vector<TableEntry> table_;  // table of the active segment
   std::uint32_t last_crc_{0};      // header CRC of the active segment's last record

@@ -12,10 +12,11 @@ constexpr std::size_t kPrefetchKeys = 64;
 }  // namespace
 
 RecordIndex::RecordIndex(const Superblock& layout, std::uint64_t max_keys, std::chrono::seconds share_timeout,
-                         SegmentManager& segments)
+                         SegmentManager& segments, const MaxAge* max_age)
     : layout_(layout),
       max_keys_(max_keys),
       segments_(segments),
+      max_age_(max_age),
       keys_(layout.drives),
       policy_(std::min(max_keys, layout.total_capacity() / layout.align) / kKeysPerBucket, share_timeout),
       entries_by_segment_(layout.segments) {}
@@ -23,20 +24,20 @@ RecordIndex::RecordIndex(const Superblock& layout, std::uint64_t max_keys, std::
 std::optional<std::uint32_t> RecordIndex::find(const nvme::KvKey& key) const {
   const std::lock_guard lock(mutex_);
   const auto* const entry = keys_.find(key);
-  return entry != nullptr && entry->live() ? std::optional(entry->value_bytes) : std::nullopt;
+  return is_served(entry) ? std::optional(entry->value_bytes) : std::nullopt;
 }
 
 bool RecordIndex::touch(const nvme::KvKey& key, EvictionPolicy::Use use) {
   const std::lock_guard lock(mutex_);
   const auto* const entry = keys_.find(key);
-  if (entry == nullptr || !entry->live()) return false;
+  if (!is_served(entry)) return false;
   policy_.touch(entry->handle, use, std::chrono::steady_clock::now());
   return true;
 }
 
 void RecordIndex::walk(const nvme::KvKey& start, const std::function<bool(const nvme::KvKey&)>& visit) const {
   const std::lock_guard lock(mutex_);
-  keys_.walk(start, [&](const IndexEntry& entry) { return !entry.live() || visit(entry.key); });
+  keys_.walk(start, [&](const IndexEntry& entry) { return !is_served(&entry) || visit(entry.key); });
 }
 
 StoreStats RecordIndex::stats() const noexcept {
@@ -65,7 +66,13 @@ std::optional<Location> RecordIndex::locate(const nvme::KvKey& key) const {
   const std::lock_guard lock(mutex_);
   const auto* const entry = keys_.find(key);
   if (entry == nullptr) return std::nullopt;
-  return Location{*entry, segments_.info(entry->segment).sequence};
+  return location_of(*entry);
+}
+
+std::optional<Location> RecordIndex::locate_served(const nvme::KvKey& key) const {
+  const std::lock_guard lock(mutex_);
+  const auto* const entry = keys_.find(key);
+  return is_served(entry) ? std::optional(location_of(*entry)) : std::nullopt;
 }
 
 bool RecordIndex::exceeds_share(const Value& value) const {
@@ -82,7 +89,7 @@ std::optional<Location> RecordIndex::insert(const TableEntry& record) noexcept {
   const std::lock_guard lock(mutex_);
   std::optional<Location> superseded;
   if (auto* const entry = keys_.find(record.kv_key())) {
-    superseded = {*entry, segments_.info(entry->segment).sequence};
+    superseded = location_of(*entry);
     erase(*entry);
   }
   if (record.kind == RecordKind::value) {
@@ -138,7 +145,17 @@ void RecordIndex::relocate(const Location& original, const TableEntry& copy) {
   ++entries_by_segment_[active.index];
   entry->segment = active.index;
   entry->unit = copy.unit;
+  entry->stamp = copy.stamp;
   ++moves_;
+}
+
+std::optional<Location> RecordIndex::drop_record(std::uint32_t segment, const TableEntry& record) noexcept {
+  const std::lock_guard lock(mutex_);
+  IndexEntry* const entry = keys_.find(record.kv_key());
+  if (entry == nullptr || !entry->same_location(IndexEntry::of(record, segment))) return std::nullopt;
+  const Location location = location_of(*entry);
+  erase(*entry);
+  return location;
 }
 
 void RecordIndex::drop_segment(std::uint32_t segment, std::span<const TableEntry> records) {
@@ -178,6 +195,16 @@ void RecordIndex::admit_in_bulk(std::span<const TableEntry> records,
 void RecordIndex::end_recovery() noexcept {
   const std::lock_guard lock(mutex_);
   policy_.end_recovery();
+}
+
+Location RecordIndex::location_of(const IndexEntry& entry) const noexcept {
+  const SegmentInfo segment = segments_.info(entry.segment);
+  return {entry, segment.sequence, max_age_ != nullptr ? segment.scale.time_of(entry.stamp) : kUnknownTime};
+}
+
+bool RecordIndex::is_served(const IndexEntry* entry) const noexcept {
+  if (entry == nullptr || !entry->live()) return false;
+  return max_age_ == nullptr || max_age_->is_served(location_of(*entry).accepted);
 }
 
 // Returns null unless the key is live and still at `location`.

@@ -23,7 +23,7 @@ namespace akv::softcard {
 class RecordIndex {
  public:
   RecordIndex(const Superblock& layout, std::uint64_t max_keys, std::chrono::seconds share_timeout,
-              SegmentManager& segments);
+              SegmentManager& segments, const MaxAge* max_age = nullptr);
 
   // These six methods behave like the Store methods of the same names.
   [[nodiscard]] std::optional<std::uint32_t> find(const nvme::KvKey& key) const;
@@ -36,6 +36,8 @@ class RecordIndex {
   // Returns the location of the key's record. Unlike find(), this also finds an evicted record that is still
   // in the log.
   [[nodiscard]] std::optional<Location> locate(const nvme::KvKey& key) const;
+  // Like locate(), but only for a live record that has not expired.
+  [[nodiscard]] std::optional<Location> locate_served(const nvme::KvKey& key) const;
   // See softcard::exceeds_share().
   [[nodiscard]] bool exceeds_share(const Value& value) const;
   // Returns true if `keys` additional keys fit within max_keys.
@@ -58,6 +60,8 @@ class RecordIndex {
   void evict() noexcept;
   // Points the key to a copy in the active segment, without changing the eviction order.
   void relocate(const Location& original, const TableEntry& copy);
+  // Removes an expired record of a segment, and returns its location if it was in the index.
+  std::optional<Location> drop_record(std::uint32_t segment, const TableEntry& record) noexcept;
   // Removes every record of a segment from the index. If `records` is incomplete, this scans the whole index.
   void drop_segment(std::uint32_t segment, std::span<const TableEntry> records);
 
@@ -73,6 +77,8 @@ class RecordIndex {
 
  private:
   // The caller of these methods must hold mutex_.
+  [[nodiscard]] Location location_of(const IndexEntry& entry) const noexcept;
+  [[nodiscard]] bool is_served(const IndexEntry* entry) const noexcept;
   [[nodiscard]] IndexEntry* live_entry_at(const Location& location) noexcept;
   [[nodiscard]] EvictionPolicy::Handle admit(const TableEntry& record, std::uint32_t segment,
                                              TimePoint now) noexcept;
@@ -83,6 +89,7 @@ class RecordIndex {
   const Superblock layout_;
   const std::uint64_t max_keys_;
   SegmentManager& segments_;
+  const MaxAge* const max_age_;  // null without a limit
 
   mutable std::mutex mutex_;  // guards the members below
   ShardedKeyIndex keys_;      // one shard for each drive

@@ -37,6 +37,7 @@ struct FoundSegment {
   SegmentInfo info;
   bool unsynced{false};  // if true, the table may list records that a power cut has lost
   std::optional<std::vector<TableEntry>> table{};  // the segment's table without the stale entries
+  std::optional<CardTime> oldest{};  // the time of the table's oldest entry, even if that is stale
 
   [[nodiscard]] bool has_usable_table() const noexcept { return info.table_entries && !unsynced; }
 };
@@ -75,7 +76,7 @@ std::optional<FoundSegment> read_segment(const CardFile& file, std::uint32_t ind
   if (header.magic != kSegmentMagic || header.sequence == 0 || header.sequence > kMaxSequence ||
       header.crc != header_crc(header, layout.salt))
     return std::nullopt;
-  FoundSegment found{header, {.index = index, .sequence = header.sequence}};
+  FoundSegment found{header, {.index = index, .sequence = header.sequence, .scale = header.scale}};
   if (!file.read(start + layout.segment_bytes - layout.align, raw)) return found;
   const auto trailer = nvme::read_wire<SegmentTrailer>(raw);
   found.info.record_bytes = bytes_before(trailer.used, layout);
@@ -125,7 +126,9 @@ Round load_round(const CardFile& file, std::span<FoundSegment> remaining, std::s
   parallel_for(count, threads_for(count, file), [&](std::size_t number) {
     FoundSegment& segment = round.segments[number];
     segment.table = LogReader(file).read_table(segment.info);
-    if (segment.table) drop_stale(*segment.table, segment.info, file.superblock());
+    if (!segment.table) return;
+    if (segment.info.scale.tick_ms != 0) segment.oldest = oldest_record(segment.info.scale, *segment.table);
+    drop_stale(*segment.table, segment.info, file.superblock());
   });
   if (!std::ranges::all_of(round.segments, [](const auto& segment) { return segment.table.has_value(); }))
     return round;
@@ -188,6 +191,7 @@ void Recovery::run() {
     return std::async(kThreadIfPossible, load_round, std::cref(file_), std::span(found_).subspan(first),
                       max_records);
   };
+  EraseSchedule* const erasures = writer_.erase_schedule();
   auto loading = load_from(0);
   while (replayed_ < found_.size()) {
     const Round round = loading.get();
@@ -201,6 +205,7 @@ void Recovery::run() {
         segments_.activate(segment.info);
         replay(*segment.table);
       }
+      if (segment.table && erasures != nullptr) erasures->on_recovered(segment.info.index, segment.oldest);
       segment.table.reset();
       ++replayed_;
       enforce_max_keys();
@@ -208,7 +213,8 @@ void Recovery::run() {
   }
   index_.end_recovery();
   const StoreStats stats = index_.stats();
-  log_event(gaps_ == 0 ? Level::info : Level::warning, "store_recovered",
+  // Expired records leave gaps too.
+  log_event(gaps_ == 0 || erasures != nullptr ? Level::info : Level::warning, "store_recovered",
             {{"keys", stats.keys},
              {"bytes", stats.bytes},
              {"segments", replayed_ - dropped_},

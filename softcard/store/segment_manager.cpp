@@ -172,6 +172,11 @@ std::optional<std::uint32_t> SegmentManager::choose_victim() const noexcept {
   return std::nullopt;
 }
 
+bool SegmentManager::has_expedited() const noexcept {
+  const std::lock_guard lock(mutex_);
+  return !closed_.empty() && segments_[closed_.begin()->index].expedited;
+}
+
 bool SegmentManager::has_evicted_enough() const noexcept {
   const double garbage = fraction_of(record_bytes_ - live_bytes_, record_bytes_);
   return garbage > kMaxGarbage || retired_bytes_ >= kMaxEvictedSegments * segment_bytes_;

@@ -15,6 +15,8 @@
 #include <set>
 #include <vector>
 
+#include "softcard/store/file_format.hpp"
+
 namespace akv::softcard {
 
 struct SegmentInfo {
@@ -22,6 +24,7 @@ struct SegmentInfo {
   std::uint64_t sequence{0};                     // position in the log; 0 while the segment is free
   std::uint64_t record_bytes{0};                 // total size of the records, including garbage
   std::optional<std::uint32_t> table_entries{};  // set once the footer is written
+  StampScale scale{};
 };
 
 // A segment cycles through the states free, active and closed. Records are appended only to the active
@@ -73,6 +76,8 @@ class SegmentManager {
   // Returns the segment to reclaim, or nullopt if values should be evicted first. The active segment
   // qualifies only if a free segment can replace it. Takes constant time.
   [[nodiscard]] std::optional<std::uint32_t> choose_victim() const noexcept;
+  // Returns true if choose_victim() would return a closed segment because of expedite().
+  [[nodiscard]] bool has_expedited() const noexcept;
 
  private:
   struct Segment {

@@ -11,6 +11,7 @@
 #include "eviction/eviction_policy.hpp"
 #include "nvme/kv.hpp"
 #include "nvme/status.hpp"
+#include "nvme/value_age.hpp"
 #include "softcard/common/value.hpp"
 
 namespace akv::softcard {
@@ -48,6 +49,8 @@ struct StoreStats {
   std::uint64_t pinned_segments{0};     // file store only: segments that gateways may be reading
   std::string_view io_engine{"none"};   // file store only: "io_uring" or "threads"
   std::optional<EvictionAge> eviction_age{};
+  std::optional<CardTime> oldest{};  // under a maximum age: the time of the oldest value that is not erased
+  int erase_error{0};                // file store only: see Expiry::error()
 };
 
 // Applies the Store options (KV 1.0, 3.2.5). Returns kSuccess, kKvKeyDoesNotExist or kKvKeyExists.
@@ -79,6 +82,9 @@ class Store {
   [[nodiscard]] virtual std::uint32_t max_value_bytes() const noexcept = 0;
   // Allocates a buffer for a value that put() can store without a copy. Thread-safe. Throws std::bad_alloc.
   [[nodiscard]] virtual SharedBytes allocate(std::size_t bytes) const { return allocate_bytes(bytes); }
+  // Returns null if the store has no maximum age. Otherwise a value that is no longer served counts as
+  // absent, and put() takes a value with an unknown time as new. Thread-safe.
+  [[nodiscard]] virtual const MaxAge* max_age() const noexcept { return nullptr; }
   // Returns null if the store has no drives.
   [[nodiscard]] virtual Lender* lender() noexcept { return nullptr; }
   // Returns the value's size in bytes, or nullopt if the key is absent.
@@ -106,5 +112,19 @@ class Store {
   // Makes all writes durable. Throws std::system_error on failure.
   virtual void flush() = 0;
 };
+
+// A running card meets bytes of an unknown age only after a failed write, and erases them at once.
+[[nodiscard]] inline nvme::AgeReport describe_age(const Store& store, const StoreStats& stats) noexcept {
+  const MaxAge* const max_age = store.max_age();
+  if (max_age == nullptr) return {};
+  auto oldest = std::chrono::milliseconds(0);
+  if (stats.oldest)
+    oldest = stats.oldest == kUnknownTime ? max_age->erased_age() : max_age->age_of(*stats.oldest);
+  return {.signature = nvme::AgeReport::kSignature,
+          .limit_ms = static_cast<std::uint64_t>(max_age->limit().count()),
+          .served_ms = static_cast<std::uint64_t>(max_age->served_age().count()),
+          .oldest_ms = static_cast<std::uint64_t>(std::max<std::int64_t>(oldest.count(), 0)),
+          .erase_errno = static_cast<std::uint32_t>(stats.erase_error)};
+}
 
 }  // namespace akv::softcard

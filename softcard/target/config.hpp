@@ -56,6 +56,7 @@ struct CardConfig {
   double dwpd{kDefaultDwpd};             // rated drive writes per day; reported, but not enforced
   double dwpd_share{1};                  // the fraction of the disks' size that `dwpd` applies to
   std::chrono::seconds share_timeout{kDefaultShareTimeout};
+  std::chrono::seconds max_age{0};  // 0: no limit
   std::uint32_t max_value_bytes{kDefaultMaxValueBytes};
   std::uint16_t threads{1};                               // connection threads, including the main thread
   std::uint16_t max_queues{64};                           // I/O queues per controller

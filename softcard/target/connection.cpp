@@ -6,6 +6,7 @@
 #include <utility>
 
 #include "nvme/connect.hpp"
+#include "nvme/value_age.hpp"
 #include "softcard/target/commands.hpp"
 #include "softcard/target/controller.hpp"
 #include "softcard/target/target.hpp"
@@ -271,11 +272,12 @@ void Connection::respond(std::uint16_t cid, nvme::Status status, std::uint64_t r
   complete(cid, status, result, {});
 }
 
-void Connection::respond_data(std::uint16_t cid, Payload data, std::uint64_t result) {
-  complete(cid, nvme::kSuccess, result, std::move(data));
+void Connection::respond_data(std::uint16_t cid, Payload data, std::uint64_t result, CardTime accepted) {
+  complete(cid, nvme::kSuccess, result, std::move(data), accepted);
 }
 
-void Connection::complete(std::uint16_t cid, nvme::Status status, std::uint64_t result, Payload data) {
+void Connection::complete(std::uint16_t cid, nvme::Status status, std::uint64_t result, Payload data,
+                          CardTime accepted) {
   if (!is_open()) return;
   const auto fault = take_response_fault(cid);
   if (fault == FaultKind::short_data) data.bytes = data.bytes.first(data.bytes.size() / 2);
@@ -285,6 +287,8 @@ void Connection::complete(std::uint16_t cid, nvme::Status status, std::uint64_t 
   cqe.sqhd = sq_head();
   cqe.cid = fault == FaultKind::wrong_id ? cid ^ kInvalidCidBit : cid;
   cqe.set_status(status);
+  if (const MaxAge* const max_age = target_.store().max_age(); max_age != nullptr && accepted != kUnknownTime)
+    nvme::set_retrieved_age(cqe, max_age->age_of(accepted));
   send({.cid = cid, .cqe = cqe, .data = std::move(data), .bad_digest = fault == FaultKind::bad_digest});
 }
 
@@ -312,7 +316,7 @@ bool Connection::lend(std::uint16_t cid, const nvme::KvCommand& command) {
   if (!place) return false;
   ++worker_->counters().retrieves_lent;
   worker_->counters().bytes_out += place->value_bytes;
-  respond(cid, nvme::kKvValueLent, place->encode());
+  complete(cid, nvme::kKvValueLent, place->encode(), {}, place->accepted);
   return true;
 }
 

@@ -110,8 +110,9 @@ class Connection : private Waiter {
 
   // Queues a completion. `result` fills the completion's command-specific dwords, DW0 and DW1.
   void respond(std::uint16_t cid, nvme::Status status, std::uint64_t result = 0);
-  // Queues data and a successful completion.
-  void respond_data(std::uint16_t cid, Payload data, std::uint64_t result = 0);
+  // Queues data and a successful completion. `accepted` is the time of a retrieved value.
+  void respond_data(std::uint16_t cid, Payload data, std::uint64_t result = 0,
+                    CardTime accepted = kUnknownTime);
 
   // Sends the queued responses. Required after responding from outside this connection's own event handler.
   virtual void flush() = 0;
@@ -248,7 +249,8 @@ class Connection : private Waiter {
   [[nodiscard]] std::size_t outstanding() const noexcept;
   [[nodiscard]] bool check_stall();
   [[nodiscard]] std::optional<FaultKind> take_response_fault(std::uint16_t cid);
-  void complete(std::uint16_t cid, nvme::Status status, std::uint64_t result, Payload data);
+  void complete(std::uint16_t cid, nvme::Status status, std::uint64_t result, Payload data,
+                CardTime accepted = kUnknownTime);
   void start_transfer(const BufferedCommand& store);
 
   Target& target_;

@@ -103,6 +103,7 @@ nvme::IdentifyKvNamespace describe_kv(const Connection& connection) {
                    .value_max_bytes = target.store().max_value_bytes()};
   id.eviction = describe_eviction(stats.eviction_age);
   id.wear = describe_wear(target, stats);
+  id.age = describe_age(target.store(), stats);
   id.offer = target.local_offer(connection);
   return id;
 }

@@ -90,7 +90,7 @@ void finish_retrieve(const PendingCommand& pending, const BufferedCommand& read,
     data.reservation = read.reservation;
     data.reservation->shrink(data.held());
     counters.bytes_out += data.bytes.size();
-    origin.respond_data(pending.cid, std::move(data), value.size);
+    origin.respond_data(pending.cid, std::move(data), value.size, value.accepted);
   });
 }
 
@@ -234,7 +234,17 @@ void finish_store(Connection& connection, const BufferedCommand& store, Value va
     if (status == nvme::kSuccess) pending.worker->counters().bytes_in += store.command.size;
     pending.finish([&](Connection& origin) { origin.respond(pending.cid, status); });
   };
-  connection.worker().access().put(command.key, std::move(value), command.options, std::move(done));
+  AsyncStore& access = connection.worker().access();
+  if (const MaxAge* const max_age = access.store().max_age()) {
+    // The value would expire at once, so only its effect on an older value of the key remains.
+    if (std::cmp_greater_equal(command.age_ms, max_age->served_age().count())) {
+      return access.remove(command.key, [done = std::move(done)](Status status) {
+        done(status == nvme::kKvKeyDoesNotExist ? nvme::kSuccess : status);
+      });
+    }
+    value.accepted = max_age->now() - std::chrono::milliseconds(command.age_ms);
+  }
+  access.put(command.key, std::move(value), command.options, std::move(done));
 }
 
 }  // namespace akv::softcard

@@ -24,7 +24,7 @@ LocalHost::LocalHost(Worker& worker, Lender& lender, SourceCopier& copier, std::
   ++worker_.counters().local_readers;
 }
 
-std::optional<nvme::RecordPlace> LocalHost::lend(const nvme::KvKey& key, std::uint32_t max_bytes) {
+std::optional<LentRecord> LocalHost::lend(const nvme::KvKey& key, std::uint32_t max_bytes) {
   return borrower_ ? borrower_->lend(key, max_bytes) : std::nullopt;
 }
 

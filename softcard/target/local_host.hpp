@@ -30,7 +30,7 @@ class LocalHost final : private FdHandler {
   LocalHost& operator=(const LocalHost&) = delete;
 
   // Calls Borrower::lend(). Returns nullopt once the Unix connection has closed.
-  [[nodiscard]] std::optional<nvme::RecordPlace> lend(const nvme::KvKey& key, std::uint32_t max_bytes);
+  [[nodiscard]] std::optional<LentRecord> lend(const nvme::KvKey& key, std::uint32_t max_bytes);
   // Returns the source of the queue's next local write, or null if the card must refuse that write.
   [[nodiscard]] std::shared_ptr<LocalSource> take_source();
 

@@ -78,13 +78,14 @@ void RdmaConnection::receive_capsule(const ibv_wc& completion) {
   // that a host that respects its queue size is never disconnected.
   if (received_.size() + std::max(host_buffers_.size(), operations_.size() - posted_) >= capsules_.size())
     return on_queue_overrun();
-  const Capsule& capsule = capsules_[completion.wr_id];
+  Capsule& capsule = capsules_[completion.wr_id];
   Request& request = received_.emplace_back();
   request.sqe = capsule.sqe;
   request.data_bytes = completion.byte_len - std::uint32_t{sizeof(nvme::Sqe)};
   if (request.data_bytes > 0) {
     request.data = allocate_bytes(request.data_bytes);
     std::memcpy(request.data.get(), capsule.data.data(), request.data_bytes);
+    erase_used_buffer(capsule.data);
   }
   post_receive(completion.wr_id);
 }

@@ -344,11 +344,17 @@ void Target::log_refused_gateway(const Connection& connection, std::string_view 
 
 nlohmann::ordered_json Target::stats() const {
   const auto store = store_.stats();
+  const nvme::AgeReport age = describe_age(store_, store);
+  const nlohmann::ordered_json age_stats{{"limit_ms", age.limit_ms},
+                                         {"served_ms", age.served_ms},
+                                         {"oldest_ms", age.oldest_ms},
+                                         {"erase_errno", age.erase_errno}};
   return {{"keys", store.keys},
           {"bytes", store.bytes},
           {"capacity", store.capacity},
           {"evictions", store.evictions},
           {"moves", store.moves},
+          {"age", age.has_limit() ? age_stats : nlohmann::ordered_json()},
           {"bytes_stored", store.bytes_stored},
           {"file_bytes_written", store.file_bytes_written},
           {"io_engine", store.io_engine},

@@ -204,6 +204,7 @@ void TcpConnection::drain() {
     const auto bytes_read = ::recv(socket_.get(), ignored.data(), ignored.size(), MSG_DONTWAIT);
     if (bytes_read == 0) return close("terminated");
     if (bytes_read < 0) return;
+    erase_used_buffer(ignored);
   }
 }
 
@@ -216,6 +217,7 @@ void TcpConnection::update_pdu_deadline(TimePoint now) {
 }
 
 void TcpConnection::check_transport_deadlines(TimePoint now) {
+  rx_.erase_consumed();
   if (pdu_deadline_ && now > *pdu_deadline_) return close("timed out receiving a PDU");
   if (!has_output()) {
     tx_deadline_.reset();

@@ -5,6 +5,7 @@
 #include <algorithm>
 #include <cerrno>
 #include <cstring>
+#include <utility>
 
 #include "base/bytes.hpp"
 
@@ -40,7 +41,14 @@ Receiver::Read Receiver::read(nvme::SocketStream stream) noexcept {
   const auto to_data = std::min(bytes, direct);
   account_data({destination_, to_data});
   end_ += bytes - to_data;
+  used_ = std::max(used_, end_);
   return bytes == wanted ? Read::more : Read::drained;
+}
+
+void Receiver::erase_consumed() noexcept {
+  if (begin_ == end_) begin_ = end_ = 0;
+  erase_used_buffer(buffer_.first(begin_));
+  erase_used_buffer(buffer_.first(std::exchange(used_, end_)).subspan(end_));
 }
 
 void Receiver::add_inflight(std::byte* to, std::size_t bytes, bool digest) noexcept {

@@ -11,6 +11,7 @@
 #include "base/crc32c.hpp"
 #include "nvme/pdu.hpp"
 #include "nvme/tls_stream.hpp"
+#include "softcard/common/value.hpp"
 
 namespace akv::softcard {
 
@@ -44,6 +45,9 @@ class Receiver {
   // Returns the checksum that was passed to expect_data(), extended by the last complete payload.
   [[nodiscard]] std::optional<Crc32c> value_crc() const noexcept { return value_crc_; }
 
+  // Erases the consumed bytes from the buffer, if the card has a maximum age. Call this periodically.
+  void erase_consumed() noexcept;
+
   // Returns true while a PDU is partly received.
   [[nodiscard]] bool partial() const noexcept { return expecting_ || begin_ != end_; }
 
@@ -55,10 +59,11 @@ class Receiver {
 
   // The buffer is uninitialized, so most of its pages never become resident on a connection with little
   // traffic.
-  std::unique_ptr<std::byte[]> memory_{std::make_unique_for_overwrite<std::byte[]>(kBufferBytes)};
+  SharedBytes memory_{allocate_bytes(kBufferBytes)};
   std::span<std::byte> buffer_{memory_.get(), kBufferBytes};
   std::size_t begin_{0};
   std::size_t end_{0};
+  std::size_t used_{0};  // the highest end_ since erase_consumed()
 
   bool expecting_{false};
   bool with_digest_{false};

@@ -15,6 +15,7 @@ from tests.support.softcard import Card
 from tools.vectors.envelope import crc32c
 
 HEADER = "softcard/store/file_format.hpp"
+HEADERS = (HEADER, "dataplane/core/eviction/lineage.hpp", "softcard/common/max_age.hpp")
 MAX_VALUE = 1 << 17
 # The number of drives, and the options with which the files are written.
 LAYOUTS = {"buffered": (1, ()), "striped": (2, ("--direct",))}
@@ -73,7 +74,7 @@ def _record_layout(directory: Path, drives: int, options: Sequence[str]) -> Reco
 def _record(directory: Path) -> Recording:
     cards = {name: _record_layout(directory / name, *layout) for name, layout in LAYOUTS.items()}
     return {
-        "exact": declarations(HEADER) + declarations("dataplane/core/eviction/lineage.hpp"),
+        "exact": [line for header in HEADERS for line in declarations(header)],
         "cards": cards,
     }
 

@@ -12,6 +12,8 @@
 #include <stdexcept>
 #include <utility>
 
+#include "base/erasure.hpp"
+
 namespace akv::nvme {
 namespace {
 
@@ -27,6 +29,9 @@ constexpr std::array<unsigned char, 2> kAes128GcmSha256{0x13, 0x01};
 class RecordSplitter {
  public:
   explicit RecordSplitter(std::span<const iovec> vectors) noexcept : vectors_(vectors) {}
+  ~RecordSplitter() { erase_used_buffer(joined_); }
+  RecordSplitter(const RecordSplitter&) = delete;
+  RecordSplitter& operator=(const RecordSplitter&) = delete;
 
   // Returns an empty span at the end. The result is valid until the next call.
   [[nodiscard]] std::span<const std::byte> next() noexcept {
@@ -190,6 +195,7 @@ void TlsStream::create_session() {
   ssl_.reset(SSL_new(context));
   BIO* const bio = ssl_ ? BIO_new(method) : nullptr;
   if (bio == nullptr) throw std::bad_alloc();
+  if (erases_used_buffers) SSL_set_options(ssl_.get(), SSL_OP_CLEANSE_PLAINTEXT);
   BIO_set_data(bio, this);
   BIO_set_init(bio, 1);
   SSL_set_bio(ssl_.get(), bio, bio);
