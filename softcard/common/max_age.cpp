@@ -16,8 +16,6 @@ namespace {
 constexpr CardTime kFirstCardTime = 4 * kLongestMaxAge;
 constexpr std::int64_t kMarkIntervalMs = 60'000;
 constexpr std::int64_t kClockStepMs = 1000;
-constexpr int kMarginsPerLimit = 32;
-constexpr std::chrono::milliseconds kUsualMinMargin{1000};
 
 std::int64_t milliseconds_on(clockid_t clock) noexcept {
   timespec time{};
@@ -57,7 +55,7 @@ ClockReading read_host_clocks() noexcept {
 
 MaxAge::MaxAge(std::chrono::seconds limit, std::span<const ClockMark> marks, ReadClocks read_clocks)
     : limit_(limit),
-      margin_(std::min(limit_ / 4, std::max(limit_ / kMarginsPerLimit, kUsualMinMargin))),
+      margin_(nvme::age_margin(limit)),
       read_clocks_(std::move(read_clocks)),
       latest_(kFirstCardTime) {
   const ClockReading host = read_clocks_();

@@ -10,6 +10,8 @@
 #include <mutex>
 #include <span>
 
+#include "nvme/value_age.hpp"
+
 namespace akv::softcard {
 
 // A time on a card's own clock, which never goes back, not even across a restart.
@@ -46,7 +48,7 @@ class MaxAge {
 
   [[nodiscard]] std::chrono::milliseconds limit() const noexcept { return limit_; }
   // Returns the age from which a value counts as absent.
-  [[nodiscard]] std::chrono::milliseconds served_age() const noexcept { return limit_ - 2 * margin_; }
+  [[nodiscard]] std::chrono::milliseconds served_age() const noexcept { return nvme::served_age(limit_); }
   // Returns the age from which a value is erased.
   [[nodiscard]] std::chrono::milliseconds erased_age() const noexcept { return limit_ - margin_; }
   // Returns the age from which erasing waits for nothing.

@@ -176,6 +176,15 @@ Json to_json(const akv::nvme::WearReport& report) {
           {"uptime_ms", report.uptime_ms}};
 }
 
+// Returns null if the card has no maximum age.
+Json to_json(const akv::nvme::AgeReport& report) {
+  if (!report.has_limit()) return {};
+  return {{"limit_ms", report.limit_ms},
+          {"served_ms", report.served_ms},
+          {"oldest_ms", report.oldest_ms},
+          {"erase_errno", report.erase_errno}};
+}
+
 Json to_json(const CacheNamespaces& namespaces) {
   Json all = Json::array();
   for (const auto& entry : namespaces) {
@@ -202,6 +211,7 @@ Json to_json(const Subsystem& subsystem) {
                           {"used_bytes", entry.used_bytes},
                           {"eviction", to_json(entry.eviction)},
                           {"wear", to_json(entry.wear)},
+                          {"age", to_json(entry.age)},
                           {"csi", ids.csi ? Json(*ids.csi) : Json()},
                           {"uuid", ids.uuid ? Json(akv::nvme::format_uuid(*ids.uuid)) : Json()},
                           {"nguid", ids.nguid ? Json(hex(*ids.nguid)) : Json()}});
