@@ -57,6 +57,7 @@ class SimulatedClient:
     """
 
     connected = True
+    has_max_age = False
 
     def __init__(self, clock: Clock, gateway: Gateway) -> None:
         self.on_completion: Callable[[], None] = lambda: None

@@ -111,6 +111,11 @@ class Client:
         return self._thread.has_memory_tier and self._thread.version >= BACKLOG_VERSION
 
     @property
+    def has_max_age(self) -> bool:
+        """True if this client has set `immutable_values`, and its latest gateway has a maximum age."""
+        return self._thread.has_max_age
+
+    @property
     def counters(self) -> dict[str, int]:
         """A snapshot of this client's counts of sessions, failures and values per transfer path, by name."""
         return dict(self._transport.counters())
@@ -360,6 +365,10 @@ class Client:
         timeout: float | None = None,
     ) -> list[Status]:
         """Store blocks.
+
+        Under a maximum age, a block that is already stored keeps its age, unless an earlier block of its
+        prompt is missing, or the call has an `anchor` or is `trailing`. So after a miss, store all later
+        blocks too.
 
         Args:
             keys: Block hashes in prompt order.

@@ -34,6 +34,8 @@ inline constexpr std::uint32_t kFeatureReleaseSocket = 8;
 inline constexpr std::uint32_t kFeatureFence = 16;
 // The client promises that a key's value never changes. Granted only if the gateway has a memory tier.
 inline constexpr std::uint32_t kFeatureImmutableValues = 32;
+// Granted if the gateway has a maximum age, so that an anchored PUT renews the values that are stored.
+inline constexpr std::uint32_t kFeatureMaxAge = 64;
 
 // Flags in the status field of a request.
 inline constexpr std::uint16_t kPrefixOnly = 1;  // EXISTS: stop at the first absent key

@@ -171,6 +171,11 @@ class Driver:
             return self._backend.batch_set_v1(keys, slots, extra_info)
         return self._backend.batch_set_v2([PoolTransfer(pool, slots, keys=keys)], extra_info)[pool]
 
+    def store_node(self, prompt: list[str], pages: list[int], is_repeat: bool) -> Any:
+        """Store the last pages of `prompt`, as the hook for a node of SGLang's tree does."""
+        self._backend.begin_store(is_repeat=is_repeat)
+        return self.store(prompt[-len(pages) :], pages, prefix=prompt[: -len(pages)])
+
     def load(self, keys: list[str], pages: list[int], pool: str = "kv") -> Any:
         if pool == "kv":
             return self._backend.batch_get_v1(keys, self._slots(pool, pages))

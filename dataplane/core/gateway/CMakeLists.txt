@@ -9,7 +9,7 @@ add_library(akv_gateway STATIC
             placement/policy.cpp
             placement/prefix_copier.cpp placement/prefix_copy.cpp placement/prefix_refresher.cpp
             placement/request.cpp placement/router.cpp placement/serve_delete.cpp placement/serve_exists.cpp
-            placement/read_copier.cpp placement/serve_get.cpp placement/serve_put.cpp
+            placement/read_copier.cpp placement/renewals.cpp placement/serve_get.cpp placement/serve_put.cpp
             session/client_socket.cpp session/listener.cpp session/region_table.cpp session/replies.cpp
             session/keyspaces.cpp session/session.cpp session/tenants.cpp
             session/handlers.cpp session/namespaces.cpp session/request_metrics.cpp session/shared_state.cpp

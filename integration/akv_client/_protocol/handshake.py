@@ -17,6 +17,7 @@ FEATURE_PIDFD = 4
 FEATURE_RELEASE_SOCKET = 8
 FEATURE_FENCE = 16
 FEATURE_IMMUTABLE_VALUES = 32
+FEATURE_MAX_AGE = 64
 NONCE_BYTES = 32
 
 _OLDEST_VERSION = 2  # It lacks only the memory tier, which a gateway must grant before it is used.
@@ -80,7 +81,7 @@ class Handshake:
             if config.arena_bytes:
                 self._features |= FEATURE_ARENA
         if config.immutable_values:
-            self._features |= FEATURE_IMMUTABLE_VALUES
+            self._features |= FEATURE_IMMUTABLE_VALUES | FEATURE_MAX_AGE
 
     def hello(self) -> bytes:
         """Return the next HELLO frame, with its header."""

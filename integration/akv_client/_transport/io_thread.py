@@ -21,6 +21,7 @@ from akv_client._protocol import wire
 from akv_client._protocol.handshake import (
     FEATURE_FENCE,
     FEATURE_IMMUTABLE_VALUES,
+    FEATURE_MAX_AGE,
     FEATURE_PIDFD,
     FEATURE_REGIONS,
     FEATURE_RELEASE_SOCKET,
@@ -60,6 +61,7 @@ class IoThread:
         transport: Accepts calls at any time, and fails them immediately while there is no session.
         first_attempt: Set once the first connection attempt has succeeded or failed.
         has_memory_tier: See `Client.has_memory_tier`.
+        has_max_age: See `Client.has_max_age`.
         version: The latest session's version of the protocol.
     """
 
@@ -70,6 +72,7 @@ class IoThread:
         self.transport = Transport(os.fsencode(self._location), config.timeout, config.unresponsive_timeout)
         self.first_attempt = threading.Event()
         self.has_memory_tier = False
+        self.has_max_age = False
         self.version = 0
         self._regions: dict[Region, SharedFile] = {}
         self._socket: socket.socket | None = None
@@ -238,6 +241,7 @@ class IoThread:
                 f"HELLO reply grants features {limits.features:#x} but has {len(fds)} descriptors"
             )
         self.has_memory_tier = bool(limits.features & FEATURE_IMMUTABLE_VALUES)
+        self.has_max_age = bool(limits.features & FEATURE_MAX_AGE)
         mapping = (
             self._borrowed.enter_context(map_arena(fds[0], limits.arena_bytes)) if limits.arena_bytes else b""
         )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import threading
 import time
 from collections.abc import Callable, Hashable, Iterator, Sequence
@@ -103,6 +104,8 @@ class _ThreadState(threading.local):
         will_store: SGLang will store the pages of `planned_pools` after the prefill.
         on_local_prefix: Called when a pool's part of a local prefix of `prefetch` has arrived.
         found_gap: The thread has stored pages of a prompt whose earlier pages are not all on this server.
+        is_repeat: The thread stores a node's ancestors again, because it has found such a gap.
+        has_reached_gap: Those repeated stores have reached the first missing page.
     """
 
     tenant: str | None = None
@@ -115,6 +118,8 @@ class _ThreadState(threading.local):
     will_store = False
     on_local_prefix: Callable[[], None] | None = None
     found_gap = False
+    is_repeat = False
+    has_reached_gap = False
 
 
 class AkvStorage(hicache.HiCacheStorage):
@@ -479,6 +484,11 @@ class AkvStorage(hicache.HiCacheStorage):
             self.prefetcher.end(prefetch)
             self._metrics.export()
 
+    def begin_store(self, *, is_repeat: bool) -> None:
+        """Tell the backend whether this thread's next node is an ancestor that SGLang stores again."""
+        self._thread.is_repeat = is_repeat
+        self._thread.has_reached_gap &= is_repeat
+
     def take_gap(self) -> bool:
         """Return True if, since the last call, this thread stored pages whose prefix is not on the card."""
         found_gap = self._thread.found_gap
@@ -625,13 +635,30 @@ class AkvStorage(hicache.HiCacheStorage):
     def _store_batch(
         self, transfer: PoolTransfer, hashes: list[bytes], wanted: list[int], values: list[Block]
     ) -> tuple[int, Outcome]:
+        kept = self._count_kept_pages(transfer, hashes, wanted)
         parts = {name: Part() for pool in self._pools.values() for name in pool.parts}
-        parts.update(self._parts(transfer, wanted, values))
+        parts.update(self._parts(transfer, wanted[kept:], values[kept * len(values) // len(wanted) :]))
         store = self._store.for_tenant(self._thread.tenant)
         result = store.run(store.store_parts(hashes, parts, allow_gaps=True))
         if result.behind_gap and transfer.hit_policy == PoolHitPolicy.ALL_PAGES:
             self._thread.found_gap = True
         return sum(position < result.end for position in wanted), result.outcome
+
+    def _count_kept_pages(self, transfer: PoolTransfer, hashes: list[bytes], wanted: list[int]) -> int:
+        """Return the number of a batch's leading pages that must not be sent, so that they keep their age.
+
+        These are the pages of a repeated store before the gap, which SGLang may merely have loaded.
+        """
+        thread = self._thread
+        thread.has_reached_gap &= wanted[0] != 0
+        if not thread.is_repeat or thread.has_reached_gap or not self._store.client.has_max_age:
+            return 0
+        keys = self._cache_keys(transfer.name, [hashes[position] for position in wanted])
+        store = self._store.for_tenant(thread.tenant)
+        reply = store.run(store.exists(keys, math.inf))
+        kept = sum(takewhile(bool, reply.own_keys or reply.value)) // len(self._pools[transfer.name].parts)
+        thread.has_reached_gap = kept < len(wanted) and transfer.hit_policy == PoolHitPolicy.ALL_PAGES
+        return kept
 
     def _parts(self, transfer: PoolTransfer, wanted: list[int], values: list[Block]) -> dict[bytes, Part]:
         names = self._pools[transfer.name].parts

@@ -460,11 +460,13 @@ def _start_load(backend: Any, controller: Any, operation: Any) -> Future[None]:
 # Hooks that store pages again if they are missing from the cards. SGLang stores a tree node only once, and
 # all ranks must store the same nodes. So a rank that finds earlier pages missing signals the other ranks by
 # reporting one page fewer than it stored. SGLang takes the minimum of the reports, and each rank then stores
-# the node's ancestors again. The backend skips the pages that are already on the card.
+# the node's ancestors again. Without a maximum age, the pages that are on the card are not written.
 
 # The ids of the stores that `_store_ancestors` queued. These stores trigger no further stores, which prevents
 # an endless loop.
 _repeated_stores: set[int] = set()
+# Held while those stores are queued, because SGLang's thread for stores may start one before its id is known.
+_queuing_repeats = threading.Lock()
 
 
 def _will_store_hit(controller: Any, operation: Any) -> bool:
@@ -484,6 +486,8 @@ def _store_node(store: Callable[..., None], controller: Any, operation: Any) -> 
     except KeyError:  # A tenant's clear would not reach pages that were stored without the tenant.
         logger.warning("akv: dropped a store, because SGLang did not report its request in time")
         return
+    with _queuing_repeats:
+        backend.begin_store(is_repeat=operation.id in _repeated_stores)
     with backend.working_for(tenant):
         store(controller, operation)
     # In `buffer_only` mode, the host pool does not keep the earlier pages, so they cannot be stored again.
@@ -498,7 +502,8 @@ def _finish_store(finish: Callable[..., None], tree: Any, operation: Any, **repo
     elif _backend(tree) and operation.id in tree.ongoing_backup:
         node, _lock = tree.ongoing_backup[operation.id]
         if report["agreed_tokens"] == report["requested_tokens"] - tree.page_size:
-            _repeated_stores.update(_store_ancestors(tree, node))
+            with _queuing_repeats:
+                _repeated_stores.update(_store_ancestors(tree, node))
     finish(tree, operation, **report)
 
 

@@ -215,8 +215,10 @@ class Writer:
 
     async def _write(self, store: _Store, placement: Placement, hole: int) -> Outcome:
         """Write the missing blocks before position `hole`, in rounds that each leave a restorable prompt."""
+        # With a maximum age, the blocks that the card has are written too, so that they get a new age.
+        skipped = {} if self._client.has_max_age else placement.stored
         missing = {
-            name: sorted(part.blocks.keys() - placement.stored[name]) for name, part in store.parts.items()
+            name: sorted(part.blocks.keys() - skipped.get(name, ())) for name, part in store.parts.items()
         }
         positions = {position for name in missing for position in missing[name] if position < hole}
         store.end = min(positions, default=hole)

@@ -42,6 +42,7 @@ COUNTERPARTS = {
     "FEATURE_RELEASE_SOCKET": "kFeatureReleaseSocket",
     "FEATURE_FENCE": "kFeatureFence",
     "FEATURE_IMMUTABLE_VALUES": "kFeatureImmutableValues",
+    "FEATURE_MAX_AGE": "kFeatureMaxAge",
     "NONCE_BYTES": "kNonceBytes",
     "_OLDEST_VERSION": "kOldestVersion",
     "_VERSION": "kVersion",

@@ -153,6 +153,7 @@ Task<std::size_t> Backlog::queue_values(Fanout& fanout, Request& request, Dialog
     const bool may_wait = &dialog.jobs.front() != &job && context_.reactor.now() < now + kMaxPageWait;
     if (!may_wait || fanout.aborted()) co_return 0;
     co_await pause(fanout);
+    request.first_renewed = std::max(request.first_renewed, in_memory);  // or they would be copied again
     in_memory = co_await fill_memory(fanout, request, /*is_retry=*/true);
   }
   job.chain = {.keys = request.chain(),

@@ -91,11 +91,12 @@ Outcome BacklogWrite::add_values(Request& put) const {
   // A PUT refreshes its prefix, which would keep old windows and states on the card.
   if (!chain_.is_trailing)
     put.prefix.assign(chain_.keys.begin(), chain_.keys.begin() + static_cast<std::ptrdiff_t>(next_));
+  if (context.limits.has_max_age()) put.first_renewed = chain_.first_new - next_;
   std::uint64_t bytes = 0;
   for (std::size_t position = next_; position < chain_.keys.size() && bytes < kMaxBytes; ++position) {
     Entry entry{.key = chain_.keys[position], .buffer = {}, .outcome = Outcome::ok};
     std::shared_ptr<ValueCopy> copy;
-    if (!is_on_card(position)) {
+    if (!is_on_card(position) || (put.renews(position - next_) && find_in_memory(position) != nullptr)) {
       // The copy comes first, so that it notices a DELETE that follows the search.
       copy = std::make_shared<ValueCopy>(context.pending_copies, entry.key, fanout_.hash_of(entry.key), "");
       auto value = find_in_memory(position);

@@ -15,7 +15,7 @@ MemoryWrite::MemoryWrite(Fanout& fanout, Request& request)
     const kv::CardKey key = request.keyspace->keys.value_key(request.entries[i].key);
     if (may_change_values_) {
       tier_->invalidate(key);
-    } else if (tier_->find(key, memory::Tier::Use::read) != nullptr) {
+    } else if (tier_->find(key, memory::Tier::Use::read) != nullptr && !request.renews(i)) {
       continue;
     }
     const bool fills = request.op == Op::put && request.uses_memory;
@@ -40,7 +40,9 @@ Task<> MemoryWrite::finish(bool counts_skipped) {
   for (const auto& [index, key, fill] : writes_) {
     if (may_change_values_) tier_->invalidate(key, fill ? &fill->claim() : nullptr);
     const bool is_current = !may_change_values_ || request_.entries[index].outcome == Outcome::ok;
-    if (!fill || !is_current) continue;
+    // The card's copy of a duplicate has kept its age, which the tier's copy would exceed.
+    const bool would_outlive = request_.entries[index].duplicate && fanout_.context().limits.has_max_age();
+    if (!fill || !is_current || would_outlive) continue;
     if (!fill->is_captured() && counts_skipped) fanout_.context().counters.add(Counter::memory_fills_skipped);
     fill->publish(request_.link_at(request_.prefix.size() + index));
   }

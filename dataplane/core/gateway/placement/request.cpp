@@ -146,6 +146,7 @@ BatchEntry& Request::add_entry_to(Batch& batch, std::uint32_t index) const {
   added.region = entry.region;
   added.headroom = entry.headroom;
   if (!copies.empty()) added.copy = copies[index];
+  if (renews(index)) added.put_step = PutStep::store;
   return added;
 }
 

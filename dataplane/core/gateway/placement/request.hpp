@@ -4,6 +4,7 @@
 #include <chrono>
 #include <cstddef>
 #include <cstdint>
+#include <limits>
 #include <memory>
 #include <optional>
 #include <vector>
@@ -54,6 +55,8 @@ struct Request {
       memory_keys;  // if the reply lists them, the entries that EXISTS found in memory, or Backlog accepted
   // EXISTS: the reason for the first miss. An engine recomputes the prompt from that key on.
   wire::MissReason miss_reason{wire::MissReason::lookup_absent};
+  // PUT: the entries from this index on are written even if they are stored, for a new age. See Renewals.
+  std::size_t first_renewed{std::numeric_limits<std::size_t>::max()};
 
   // Owners of the entries' buffers.
   std::shared_ptr<HeapBuffer> inline_values;
@@ -68,6 +71,7 @@ struct Request {
   [[nodiscard]] bool is_memory_only() const noexcept {
     return op == Op::put && (header.status & wire::kMemoryOnly) != 0;
   }
+  [[nodiscard]] bool renews(std::size_t index) const noexcept { return index >= first_renewed; }
   // True if the request counts in the metrics. The other requests only prepare a PUT, and would distort the
   // counts of blocks and hits. The backlog counts its values when it writes them.
   [[nodiscard]] bool counted() const noexcept {

@@ -63,6 +63,8 @@ Task<> Router::run(Fanout& fanout, std::unique_ptr<Request> request) {
   if (!std::ranges::all_of(request->entries, &Entry::resolved)) {
     const bool delays_copies = cards.local() != 0 || context_.memory != nullptr;
     if (delays_copies) context_.pending_copies.count_request(request->op, 1);
+    const bool stores_values = request->op == Op::put && !request->stores_markers();
+    if (stores_values && context_.limits.has_max_age()) co_await renewals_.choose(fanout, *request);
     co_await serve(fanout, *request);
     if (delays_copies) context_.pending_copies.count_request(request->op, -1);
   }

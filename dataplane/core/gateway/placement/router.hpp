@@ -8,6 +8,7 @@
 #include "gateway/placement/fanout.hpp"
 #include "gateway/placement/prefix_copier.hpp"
 #include "gateway/placement/recent_lookups.hpp"
+#include "gateway/placement/renewals.hpp"
 #include "gateway/placement/request.hpp"
 #include "gateway/placement/running_puts.hpp"
 
@@ -40,6 +41,7 @@ class Router {
   const PlacementContext& context_;
   PrefixCopier& copier_;
   RecentLookups lookups_;
+  Renewals renewals_;
   RunningPuts running_puts_;
   Backlog backlog_;
 };

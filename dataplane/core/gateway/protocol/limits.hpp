@@ -47,6 +47,7 @@ struct Limits {
   std::chrono::milliseconds copy_delay{1000};     // ReadCopier holds a value back for GETs this long
   std::chrono::milliseconds copy_timeout{5000};   // and for PUTs this long, before it sheds the value
 
+  [[nodiscard]] constexpr bool has_max_age() const noexcept { return max_age.count() != 0; }
   // Largest frame body: one value, a full entry table and the longest prefix.
   [[nodiscard]] constexpr std::uint32_t max_frame() const noexcept { return max_value + (4U << 20U); }
 };

@@ -165,6 +165,7 @@ void Session::open(const Frame& frame, const wire::Hello& hello, const HelloOutc
                         .server_mac = outcome.server_mac};
   grant_features(hello, welcome);
   grant_memory_tier(hello, welcome);
+  if (limits().has_max_age()) welcome.features |= hello.features & wire::kFeatureMaxAge;
   wire::encode_welcome(welcome, reply(frame.header, wire::kWelcomeBytes).first<wire::kWelcomeBytes>());
   reader_.set_max_body(limits().max_frame());
   state_ = State::open;
