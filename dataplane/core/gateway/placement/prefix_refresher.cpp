@@ -7,6 +7,8 @@ namespace akv::gateway {
 namespace {
 
 constexpr std::size_t kMaxKeysToRefresh = 16'384;
+// Each tenant has a queue for each card, so all queues together need a bound too.
+constexpr std::size_t kMaxKeysInAllQueues = 16 * kMaxKeysToRefresh;
 // A hardware card may ignore an Exist, so it gets a Retrieve of the envelope. Such batches are small, because
 // the card may read a whole value to return its envelope. A software card needs only an Exist.
 constexpr std::size_t kRetrievesPerBatch = 2;
@@ -80,8 +82,10 @@ PrefixRefresher::Queue& PrefixRefresher::queue_for(const UsableCards& cards, Slo
 }
 
 bool PrefixRefresher::push(Queue& queue, const kv::EngineKey& key, std::uint64_t hash) {
-  if (queue.keys.size() == kMaxKeysToRefresh) return false;
-  if (queue.hashes.insert(hash).second) queue.keys.push_back(key);
+  if (queue.keys.size() == kMaxKeysToRefresh || queued_keys_ == kMaxKeysInAllQueues) return false;
+  if (!queue.hashes.insert(hash).second) return true;
+  queue.keys.push_back(key);
+  ++queued_keys_;
   return true;
 }
 
@@ -99,6 +103,7 @@ void PrefixRefresher::send(Queues::iterator position) {
     batch->add(queue.keys.front(), 0);
     queue.hashes.erase(placement_hash(keyspace_id, queue.keys.front()));
   }
+  queued_keys_ -= batch->entries.size();
   batch->on_finished = [this, position](const Batch& done) {
     context_.counters.add(Counter::prefix_blocks_refreshed, done.entries.size());
     if (position->second.keys.empty()) {

@@ -54,13 +54,14 @@ class PrefixRefresher {
   [[nodiscard]] Queue& queue_for(const UsableCards& cards, Slot slot,
                                  const std::shared_ptr<const Keyspace>& keyspace);
   // Returns false if the queue is full.
-  static bool push(Queue& queue, const kv::EngineKey& key, std::uint64_t hash);
+  bool push(Queue& queue, const kv::EngineKey& key, std::uint64_t hash);
   void send(Queues::iterator position);
   void send_later(Queues::iterator position);
   [[nodiscard]] Transfer transfer_now(std::uint64_t hash) const noexcept;
 
   const PlacementContext& context_;
   Queues queues_;
+  std::size_t queued_keys_{0};
   // The time at which each block was last read or written, by placement_hash(). Collisions overwrite entries.
   std::vector<Transfer> transfers_;
 };
