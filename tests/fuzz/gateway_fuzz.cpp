@@ -5,6 +5,7 @@
 #include <sys/mman.h>
 #include <unistd.h>
 
+#include <array>
 #include <map>
 #include <set>
 
@@ -70,7 +71,7 @@ class Scenario {
         values_known_ = false;
         return send(input.bytes(input.number<std::uint16_t>()));
       case Action::request:
-        return send(make_request(input));
+        return send_request(input);
       case Action::register_region:
         return register_region(input);
       case Action::resize_file:
@@ -106,10 +107,17 @@ class Scenario {
     return {{"default", kv::Secret{}}};
   }
 
-  // Reads u8 opcode, u8 request id, u8 first key, u8 count, u8 variant and u16 length. A PUT's prefix is all
+  // High opcode bytes select a tenant. One of the names is invalid.
+  void send_request(Input& input) {
+    constexpr std::array kTenants{"acme", "globex", "in:valid"};
+    const auto selector = input.number<std::uint8_t>();
+    const Bytes request = make_request(static_cast<Opcode>(selector % 12U), input);
+    send(selector < 128 ? request : for_tenant(request, kTenants.at(selector / 12U % kTenants.size())));
+  }
+
+  // Reads u8 request id, u8 first key, u8 count, u8 variant and u16 length. A PUT's prefix is all
   // lower keys.
-  Bytes make_request(Input& input) {
-    const auto opcode = static_cast<Opcode>(input.number<std::uint8_t>() % 12U);
+  Bytes make_request(Opcode opcode, Input& input) {
     const auto id = input.number<std::uint8_t>();
     const unsigned first = input.number<std::uint8_t>() % kKeys;
     const unsigned count = 1U + input.number<std::uint8_t>() % 8U;
@@ -198,7 +206,7 @@ class Scenario {
   void check_reply(const Reply& reply) {
     const wire::Header& header = reply.header;
     check((header.opcode & wire::kReply) != 0, "the reply bit is set");
-    check(reply.status() <= FrameStatus::shutting_down, "the frame status is defined");
+    check(reply.status() <= FrameStatus::tenant_refused, "the frame status is defined");
     if (reply.status() != FrameStatus::ok) return check(header.count == 0, "a refusal has no entries");
     if (reply.is(Opcode::released)) {
       check(header.body_len == 0 && header.count == 0, "RELEASED is empty");

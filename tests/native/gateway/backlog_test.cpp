@@ -4,6 +4,7 @@
 #include <numeric>
 
 #include "gateway/memory_fixture.hpp"
+#include "kv/tenant_names.hpp"
 #include "memory/reclaim.hpp"
 
 namespace akv::gateway::test {
@@ -25,7 +26,8 @@ class GatewayBacklog : public GatewayMemory {
   // Returns true if the gateway takes the values.
   bool give(const Keys& keys, Keys prefix = {}, unsigned anchor = kAnchor, TestClient* sender = nullptr) {
     prefix.push_back(anchor);
-    const Bytes put = with_status(inline_put(keys, kLength, 1, prefix), wire::kMemoryOnly | wire::kAnchored);
+    Bytes put = with_status(inline_put(keys, kLength, 1, prefix), wire::kMemoryOnly | wire::kAnchored);
+    if (!tenant.empty()) put = for_tenant(put, tenant);
     const auto reply = (sender != nullptr ? *sender : connector).call(put);
     EXPECT_EQ(reply->entry(0), EntryStatus::not_stored);
     return reply->body.back() != std::byte{0};
@@ -50,6 +52,20 @@ class GatewayBacklog : public GatewayMemory {
                          [&](unsigned key) { return queue(card).values.contains(card_key(key)); });
     return found;
   }
+  // Stores for a tenant until the backlog has no room, and returns the number of blocks that joined it.
+  std::uint64_t flood(std::string name) {
+    tenant = std::move(name);
+    queue().hold_op = card::IoOp::store;
+    const std::uint64_t before = waiting();
+    for (unsigned key = 1; key <= 2 * kLimitBlocks; ++key) {
+      const std::uint64_t queued = waiting();
+      give({key}, range_of(1, key - 1));
+      if (waiting() == queued) break;
+    }
+    return waiting() - before;
+  }
+
+  std::string tenant;  // for which give() stores
 };
 
 TEST_F(GatewayBacklog, ValuesHitWhileTheyWaitAndReachTheCardAfterTheirSessionHasClosed) {
@@ -142,6 +158,26 @@ TEST_F(GatewayBacklog, OneNamespaceLeavesRoomForAnother) {
   ASSERT_TRUE(neighbour.hello(0, "neighbour", wire::kFeatureImmutableValues));
   EXPECT_TRUE(give(range_of(1, 8), {}, kAnchor, &neighbour));
   EXPECT_EQ(waiting(), kLimitBlocks + 8);
+}
+
+TEST_F(GatewayBacklog, FloodingTenantLeavesRoomForItsSiblingsAndTheNamespaceGainsNothing) {
+  EXPECT_GT(flood("flooding"), kLimitBlocks / 2);
+  EXPECT_GE(flood("quiet"), kLimitBlocks / 6);
+  for (int i = 0; i < 8; ++i)
+    flood("t" + std::to_string(i));
+  flood("");
+  EXPECT_LE(waiting(), kLimitBlocks);
+}
+
+TEST_F(GatewayBacklog, ClearOfATenantDropsOnlyItsWaitingValues) {
+  const std::uint64_t cleared = flood("cleared");
+  const std::uint64_t kept = flood("kept");
+  ASSERT_TRUE(harness.shared.namespaces.clear(kv::full_name("default", "cleared")));
+  finish_backlog();
+  const auto listed = harness.shared.tenants.snapshot(harness.shared.namespace_metrics);
+  EXPECT_EQ(listed.at(kv::full_name("default", "kept")).counters.at("stored"), kept);
+  EXPECT_LT(listed.at(kv::full_name("default", "cleared")).counters.at("stored"), cleared);
+  EXPECT_EQ(harness.counter(Counter::lost_puts), harness.counter(Counter::lost_backlog_full));
 }
 
 TEST_F(GatewayBacklog, NewWaitingValuesAreNotEvicted) {

@@ -160,6 +160,14 @@ inline Bytes with_status(Bytes request, std::uint16_t status) {
   return request;
 }
 
+inline Bytes for_tenant(Bytes request, std::string_view tenant) {
+  append(request, as_byte_span(tenant));
+  append(request, static_cast<std::uint8_t>(tenant.size()));
+  store_le(request.data() + 4, static_cast<std::uint32_t>(request.size() - wire::kHeaderBytes));
+  const auto status = static_cast<std::uint16_t>(load_le<std::uint16_t>(request.data() + 10) | wire::kTenant);
+  return with_status(std::move(request), status);
+}
+
 inline Bytes with_prefix_count(Bytes request, std::size_t count) {
   store_le(request.data() + 28, static_cast<std::uint32_t>(count));
   return request;
