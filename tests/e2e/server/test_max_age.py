@@ -15,7 +15,8 @@ import pytest
 
 from controlplane.gateway.server_paths import ServerPaths
 from tests.support.addresses import LoopbackNet
-from tests.support.akv_command import START_TIMEOUT
+from tests.support.akv_command import START_TIMEOUT, start_akv
+from tests.support.cluster_hosts import cli_json, cluster_hosts
 from tests.support.procs import START, wait_until
 from tests.support.server_user import (
     BLOCKS,
@@ -26,6 +27,7 @@ from tests.support.server_user import (
     peer_options,
     token_in,
 )
+from tests.support.softcard import new_secret_file, softcard_program
 
 SMALL = "--capacity=32M"
 LONG = "--max-age=1h"
@@ -226,3 +228,24 @@ def test_peer_without_the_limit_gets_no_block(short_path: Path, loopback_net: Lo
         server.store()
         assert server.status()["max_age"]["without_limit"] == []
         assert not has_text(other.directory, "block-")
+
+
+def test_cluster_shows_the_limit_of_a_host_without_a_gateway(
+    short_path: Path, loopback_net: LoopbackNet, tmp_path: Path
+) -> None:
+    state = short_path / "state"
+    drive = ServerUser(short_path, is_root=True).folder("a")
+    secret = new_secret_file(tmp_path)
+    with cluster_hosts(tmp_path / "hosts", loopback_net, 1, AWC_DHCHAP_SECRET_FILE=str(secret)) as (host,):
+        settings = f"AWC_ADDRESS={host.address}\nAWC_DHCHAP_SECRET_FILE={secret}\n"
+        (tmp_path / "awide-cluster.env").write_text(settings)
+        host.set_cli(f"exec {softcard_program()} list --json --state-dir {state}/cards")
+        cli_json(host, "create_cluster", "--name", "kv-cache")
+
+        def limits() -> list[int]:
+            return [
+                card["age"]["max_age_seconds"] for card in cli_json(host, "stats")["usage"] if card["age"]
+            ]
+
+        with start_akv("serve", "--dir", state, "--cluster-dir", tmp_path, SMALL, LONG, drive) as program:
+            wait_until(lambda: limits() == [3600], "the limit", START_TIMEOUT, every=0.5, processes=[program])
