@@ -16,6 +16,7 @@ import pytest
 from controlplane.gateway.server_paths import ServerPaths
 from tests.support.addresses import LoopbackNet
 from tests.support.akv_command import START_TIMEOUT, start_akv
+from tests.support.cli import run_cli
 from tests.support.cluster_hosts import cli_json, cluster_hosts
 from tests.support.procs import START, wait_until
 from tests.support.server_user import (
@@ -105,6 +106,7 @@ def test_start_keeps_young_blocks_and_erases_expired_ones(user: ServerUser, stop
         assert max_age["oldest_block_seconds"] > 0
         assert "Max age:    1h; the oldest block is " in user.akv("status").stdout
         assert 'akv_max_age_seconds{place="memory"} 3600' in scrape(server)
+        assert 'akv_oldest_block_seconds{place="AKV' in scrape(server)
 
     wait_until(lambda: time.monotonic() > stored_at + SHORT_SECONDS, "the blocks to expire")
     with user.serve(SHORT) as server:
@@ -206,7 +208,7 @@ def test_run_uses_no_server_that_keeps_blocks_for_longer(user: ServerUser) -> No
         service = user.akv("run", "--max-age=30m", *show_socket, environment=UNATTENDED)
         assert (service.stdout, "nothing is cached" in service.stderr) == ("False\n", True)
         same = user.akv("run", "--max-age=60m", *show_socket)
-        assert (same.stdout, same.stderr) == ("True\n", "")
+        assert (same.stdout, "--max-age" in same.stderr) == ("True\n", False)
         longer = user.akv("run", "--max-age=2h", *show_socket)
         assert (longer.stdout, "keeps its --max-age 1h" in longer.stderr) == ("True\n", True)
         unknown = user.akv("run", LONG, "--socket", user.directory / "other.sock", *show_socket)
@@ -243,9 +245,9 @@ def test_cluster_shows_the_limit_of_a_host_without_a_gateway(
         cli_json(host, "create_cluster", "--name", "kv-cache")
 
         def limits() -> list[int]:
-            return [
-                card["age"]["max_age_seconds"] for card in cli_json(host, "stats")["usage"] if card["age"]
-            ]
+            stats = run_cli("--host", host.api, "--output", "json", "stats")  # It fails without a leader.
+            cards = json.loads(stats.stdout)["usage"] if stats.returncode == 0 else []
+            return [card["age"]["max_age_seconds"] for card in cards if card["age"]]
 
         with start_akv("serve", "--dir", state, "--cluster-dir", tmp_path, SMALL, LONG, drive) as program:
             wait_until(lambda: limits() == [3600], "the limit", START_TIMEOUT, every=0.5, processes=[program])

@@ -87,6 +87,12 @@ def test_each_dropped_drive_has_one_series() -> None:
     assert families["akv_card_used_bytes"] == []
 
 
+def test_card_that_cannot_erase_and_an_unused_drive_have_alarms() -> None:
+    stats = {"age": {"limit_ms": 1000, "served_ms": 900, "oldest_ms": 2000, "erase_errno": 5}}
+    state = replace(snapshot([CardState("A", None, stats, [])], connected("A")), unexpired_drives=["/old"])
+    assert [alarm.name for alarm in list_alarms(state)] == ["erase-overdue", "unexpired-drive"]
+
+
 def test_alarm_is_logged_once_per_cause() -> None:
     texts = ["timeout", "/mnt/1: stalled for 10 s", "/mnt/1: stalled for 12.5 s", "/mnt/2: stalled for 10 s"]
     alarm_log = AlarmLog()
