@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import re
 import struct
+import threading
 import time
 from collections.abc import Iterable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 
@@ -176,6 +178,25 @@ def test_kill_at_any_moment_of_the_expiry_leaves_nothing(tmp_path: Path, options
             queue = host.queue()
             assert set(map(int, queue.list_keys())) == young
             assert all(queue.retrieve(b"%d" % n, MIB // 4).data == marked(n) for n in young)
+
+
+def test_kill_of_a_serving_card_during_its_expiry_leaves_nothing(tmp_path: Path) -> None:
+    """The card erases each value 750 ms after its Store, while further Stores arrive."""
+    drives = [tmp_path / "drive"]
+    for kill_after_s in (0.78, 0.85, 1.0, 1.2):
+        with start(tmp_path, drives, "--max-age=1", "--direct") as card, card.host() as host:
+            assert not markers_in(drives)
+            queue = host.queue()
+            killer = threading.Timer(kill_after_s, card.kill)
+            killer.start()
+            with suppress(OSError, EOFError):
+                for number in itertools.count():
+                    store(queue, number)
+                    time.sleep(0.005)
+            killer.join()
+        time.sleep(1)
+    with start(tmp_path, drives, "--max-age=1", "--direct"):
+        assert not markers_in(drives)
 
 
 def test_failing_erase_is_reported_until_it_succeeds(tmp_path: Path) -> None:
