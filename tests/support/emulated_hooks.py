@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import sys
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable
+from functools import partial
 from types import FrameType
 from typing import Any
 from unittest.mock import patch
 
 from akv_client.compat.hooks import wrap
 from akv_client.transfer.tasks import next_poll
+from akv_client.vllm.restore.loads import Loads
+from akv_client.vllm.restore.planner import RestorePlanner
 from akv_client.vllm.staging.host_buffers import Buffers
 from akv_client.vllm.staging.jobs import Batch, Job
 from akv_client.vllm.staging.load_pipeline import Load, LoadPipeline
@@ -23,6 +26,8 @@ from vllm.v1.request import Request
 
 from bench.vllm.emulated.layouts import DENSE
 from bench.vllm.emulated.worker import Worker
+
+_MIN_SCAN_LINES = 100
 
 
 def log_checkpoints() -> None:
@@ -117,10 +122,25 @@ def use_unknown_manager(is_cacheable: bool) -> None:
 
 
 def log_lines_per_step() -> None:
-    """Log how many lines of the connector each scheduler step executes, as a measure of its work."""
+    """Log how many lines of the connector each scheduler step executes, as a measure of its work.
+
+    The scans, with which a decision about one hit considers the other requests, are logged apart. Their sum
+    depends on timing: on the number of loads in flight, and on whether the cards' rates have been measured.
+    """
+    events: Counter[str] = Counter()
+    scans: dict[str, list[int]] = defaultdict(list)
+
+    def count_scan(name: str, scan: Callable[..., object], *arguments: object) -> object:
+        before = events["line"]
+        result = scan(*arguments)
+        if events["line"] - before >= _MIN_SCAN_LINES:
+            scans[name].append(events["line"] - before)
+            events["line"] = before
+        return result
 
     def count_lines(schedule: Callable[..., object], *arguments: object, **options: object) -> object:
-        events: Counter[str] = Counter()
+        events.clear()
+        scans.clear()
 
         def trace(frame: FrameType, event: str, _argument: object) -> Any:
             events[event] += 1
@@ -132,5 +152,9 @@ def log_lines_per_step() -> None:
         finally:
             sys.settrace(None)
             print(f"lines in step: {events['line']}", flush=True)
+            for name, lines in scans.items():
+                print(f"scans in step: {len(lines)} of at most {max(lines)} lines in {name}", flush=True)
 
+    for owner, name in ((RestorePlanner, "evaluate"), (RestorePlanner, "is_due"), (Loads, "is_being_loaded")):
+        wrap(owner, name, partial(count_scan, name))
     wrap(Scheduler, "schedule", count_lines)

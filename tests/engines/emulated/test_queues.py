@@ -10,6 +10,7 @@ from uuid import uuid4
 
 import pytest
 from akv_client.connector_options import DEFAULT_CHUNK_TOKENS as CHUNK
+from akv_client.vllm.restore.loads import HITS_PER_STEP
 
 from bench.vllm.emulated.config import Gpu
 from bench.vllm.emulated.layouts import DENSE, LAYOUTS
@@ -247,6 +248,12 @@ def test_work_per_step_is_linear_in_the_queue(testbed: EmulatedTestbed, layout: 
     metrics = engine.stats().metrics
     assert metrics["akv_hit_blocks"] == metrics["akv_lookup_blocks"]
     assert lines < len(prompts) ** 2 / 2
+    # A step examines a limited number of hits when they are offered, predicted and loading.
+    max_scans = 3 * HITS_PER_STEP * len(testbed.cluster.cards)
+    assert max_scans < len(prompts) / 3
+    for scans, longest in re.findall(r"scans in step: (\d+) of at most (\d+)", testbed.read_log(engine)):
+        assert int(scans) <= max_scans
+        assert int(longest) < 30 * len(prompts)
 
 
 @pytest.mark.parametrize(
