@@ -12,9 +12,8 @@ import os
 import stat
 import threading
 from collections.abc import Iterable
-from concurrent.futures import wait
+from concurrent.futures import Future, wait
 
-from akv_client.identity.background import run_in_background
 from akv_client.tenant_names import MAX_TENANTS, check_tenant_name
 
 _POLL_SECONDS = 1.0
@@ -145,11 +144,14 @@ class TenantList:
         if option is None or not is_path(option):
             self._names = _parse_text(option or "", namespace)
         else:
-            first_read = run_in_background(lambda: read_file(option, namespace))
+            first_read: Future[None] = Future()
+            threading.Thread(
+                target=self._run, args=(option, first_read), name="akv-tenants", daemon=True
+            ).start()
             if not wait([first_read], _FIRST_READ_SECONDS).done:
+                self.close()
                 raise ValueError(f"reading the tenants' file {option} hangs; check its file system")
-            self._names = first_read.result()
-            threading.Thread(target=self._follow, args=(option,), name="akv-tenants", daemon=True).start()
+            first_read.result()
         if option is not None:
             logger.info("akv: tenants listed: %d", len(self._names))
 
@@ -163,6 +165,15 @@ class TenantList:
     def close(self) -> None:
         """Stop following the file."""
         self._closed.set()
+
+    def _run(self, path: str, first_read: Future[None]) -> None:
+        try:
+            self._names = read_file(path, self._namespace)
+        except ValueError as error:
+            first_read.set_exception(error)
+        else:
+            first_read.set_result(None)
+            self._follow(path)
 
     def _follow(self, path: str) -> None:
         applied: frozenset[str] | str = self._names  # The names, or the reason why there are none.

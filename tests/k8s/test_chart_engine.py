@@ -118,10 +118,18 @@ def test_client_of_the_engines_image_has_the_launcher_too() -> None:
 )
 def test_options_reach_the_connector(command: list[str], options: dict[str, Any], omitted: set[str]) -> None:
     options = options | {"socket": "/a b", "namespace": "123", "secret_file": "/key", "model_id": 'a="b"'}
-    options |= {"lookup_timeout": 0.25, "io_timeout": 3, "always_load": True}
+    options |= {"lookup_timeout": 0.25, "io_timeout": 3, "always_load": True, "tenants": "acme,globex"}
     assert {*options, *omitted} == {item.name for item in fields(ConnectorOptions) + fields(OffloadOptions)}
     engine = container(command=command, connector=options)
     assert launched(engine) == attach(command, dict(sorted(options.items())))
+
+
+@pytest.mark.parametrize("value", [r"acme\,1001", "{acme,1001}"])
+def test_tenants_can_be_set_on_the_command_line(value: str) -> None:
+    manifests = render("storage-pods", f"engine.connector.tenants={value}")
+    [engine] = manifests["Deployment/akv"]["spec"]["template"]["spec"]["containers"]
+    options = json.loads(launched(engine)[-1])["kv_connector_extra_config"]
+    assert ConnectorOptions.parse(options).tenants == "1001,acme"
 
 
 def test_fraction_can_be_set_on_the_command_line() -> None:

@@ -9,7 +9,7 @@ from secrets import token_hex
 
 from akv.cli.local import LocalCluster, WaitTimeoutError
 from controlplane.model.namespace_names import split_name
-from controlplane.model.token_sources import TOKEN_SOURCES
+from controlplane.model.token_sources import RESTORED_SOURCES, TENANT_COUNTERS, TOKEN_SOURCES
 from tests.support.engine_prompts import TOKENS, Server
 from tests.support.engine_testbed import EngineTestbed, assert_same_output
 
@@ -22,14 +22,14 @@ _FLOOD_PROMPTS = 2 * CARD_BYTES // (TOKENS << 10)
 
 def counter_by_tenant(cluster: LocalCluster, *names: str, namespace: str = "default") -> Counter[str]:
     """Return the sum of some counters of each tenant. The tenant "" has the requests without a tenant."""
-    entries = cluster.gateway.status().namespaces
-    return +Counter(
-        {
-            split_name(full_name)[1]: sum(entry.counters[name] for name in names)
-            for full_name, entry in entries.items()
-            if split_name(full_name)[0] == namespace
-        }
-    )
+    status = cluster.gateway.status()
+    counts: Counter[str] = Counter()
+    for entry in status.tenants:
+        if split_name(entry.name)[0] == namespace:
+            values = dict(zip(TENANT_COUNTERS, entry.counts, strict=True))
+            counts[split_name(entry.name)[1]] = sum(values[name] for name in names)
+    counts[""] = sum(status.namespaces[namespace].counters[name] for name in names) - counts.total()
+    return +counts
 
 
 def expect_by_tenant(
@@ -90,7 +90,9 @@ def check_tenants(testbed: EngineTestbed, server: Server, count_prompt_tokens: C
     assert [is_hit(name) for name in ("cleared", "quiet", "unlisted", "cleared")] == [False, True, True, True]
 
     expect_by_tenant(cluster, [f"tokens_{source}" for source in TOKEN_SOURCES], prompt_tokens)
-    expect_by_tenant(cluster, ["restored_tokens"], restored)
+    expect_by_tenant(cluster, [f"tokens_{source}" for source in RESTORED_SOURCES], restored)
+    with cluster.gateway.connect(namespace="default") as client:
+        assert client.for_tenant("quiet").stats()["restored_tokens"] == restored["quiet"]
     cluster.wait_until(
         lambda: count_prompt_tokens() - engine_tokens == prompt_tokens.total(), "the engine's own count"
     )

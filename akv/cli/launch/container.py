@@ -142,6 +142,12 @@ def _mount_files(command: Sequence[str], option_words: Sequence[str]) -> list[st
     names.append(options.get("secret_file", ""))
     if is_path(options.get("tenants", "")):
         names.append(options["tenants"])
+        # Mounting the directory would avoid this, but could give the container the user's whole home.
+        print(
+            f"akv: the container follows {options['tenants']} only while the file is changed in place, as "
+            "with `>>`; an editor may replace the file",
+            file=sys.stderr,
+        )
     paths = [Path(name) for name in names if os.path.exists(name)]
     mounts = [os.path.abspath(path) for path in paths]
     # A model snapshot in Hugging Face's cache consists of symlinks, so mount their target directories too.

@@ -64,6 +64,7 @@ async def give_to_backlog(
         )
         reply = await gateway.call("store", submit, miss=list[Status]())
         is_taken = bool(reply.memory_keys) and all(reply.memory_keys)
+        dialog.has_backlogged |= any(reply.memory_keys)
         if not is_taken and (reply.timed_out or not gateway.client.connected or gateway.is_busy(buffers)):
             return Verdict.FAILED
         # This also applies to a refusal, or a tier without pages would get the whole prefix with each batch.
@@ -77,7 +78,7 @@ async def give_to_backlog(
 async def wait_for_backlog(gateway: Gateway, dialogs: Iterable[Dialog], deadline: float) -> bool:
     """Wait until the dialogs' blocks have left the backlog. Give up if it stalls for `io_timeout`."""
     written = None
-    for dialog in dialogs:
+    for dialog in (dialog for dialog in dialogs if dialog.has_backlogged):
         keys = [part_key(dialog.hashes[end - 1], name) for name, end in dialog.backlog_ends.items()]
         # The gateway answers an anchored lookup only when none of its keys is in the backlog.
         submit = partial(dialog.client.submit_exists, keys, anchor=dialog.hashes[dialog.backlog_anchored - 1])

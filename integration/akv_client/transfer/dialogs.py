@@ -43,6 +43,7 @@ class Dialog:
         hole: A position that could not be stored. Stores of later positions are dropped until `hole_expiry`.
         backlog_anchored: Like `anchored`, for the anchors that were sent to the gateway's backlog.
         backlog_ends: By part name, the position after the last block that was offered to the backlog.
+        has_backlogged: The backlog has taken blocks. It takes none of a tenant that the gateway refuses.
     """
 
     hashes: Sequence[bytes]
@@ -56,6 +57,7 @@ class Dialog:
     hole_expiry: float = -math.inf
     backlog_anchored: int = 0
     backlog_ends: dict[bytes, int] = field(default_factory=dict)
+    has_backlogged: bool = False
 
 
 @dataclass(frozen=True)

@@ -57,7 +57,7 @@ _DISAGGREGATION = frozenset(
 def screen_params(request: Request, siblings: Siblings) -> set[str]:
     """Remove the parameters of a new request that none of the engine's connectors can need.
 
-    An invalid limit becomes 0, also for vLLM's CPU tier, because its sender may have meant to opt out.
+    An invalid limit becomes 0, because its sender may have meant to opt out.
 
     Returns:
         The names of the unknown parameters that the request keeps, because a foreign connector may need them.

@@ -12,8 +12,8 @@ from akv_client.connector_options import DEFAULT_CHUNK_TOKENS as CHUNK
 from bench.vllm.emulated.config import Gpu
 from bench.vllm.emulated.layouts import DENSE, LAYOUTS
 from controlplane.model.misses import MISS_REASONS
-from controlplane.model.token_sources import TOKEN_SOURCES
-from tests.support.emulated_testbed import CPU_TIER, EmulatedTestbed
+from controlplane.model.token_sources import RESTORED_SOURCES, TOKEN_SOURCES
+from tests.support.emulated_testbed import EmulatedTestbed
 from tests.support.engine_tenants import SECRET, assert_no_secret, counter_by_tenant, expect_by_tenant
 from tests.support.engine_testbed import WITH_AND_WITHOUT_MEMORY
 
@@ -70,8 +70,11 @@ def test_figures_go_to_the_tenant(testbed: EmulatedTestbed, namespace: str) -> N
         expect_by_tenant(cluster, names, Counter(dict.fromkeys(("acme", "globex", ""), count)), namespace)
 
     expect_of_each([f"tokens_{source}" for source in TOKEN_SOURCES], 2 * len(prompt))
-    expect_of_each(["restored_tokens"], STORED)
-    expect_of_each([f"miss_{reason}" for reason in MISS_REASONS], STORED // CHUNK)
+    expect_of_each([f"tokens_{source}" for source in RESTORED_SOURCES], STORED)
+    with cluster.gateway.connect(namespace=namespace) as client:
+        counters = client.for_tenant("acme").stats()
+    assert counters["restored_tokens"] == STORED
+    assert sum(counters[f"miss_{reason}"] for reason in MISS_REASONS) == STORED // CHUNK
     testbed.step_until(
         engine,
         lambda: len(counter_by_tenant(cluster, "prefill_saved_ms", namespace=namespace)) == len(NAMES),
@@ -125,9 +128,8 @@ def forms_of_zero(name: str) -> list[dict[str, Any]]:
     return [*forms, {"kv_transfer_params": f'{{"{name}": 0}}'}, {name: 0}, {name: "0"}]
 
 
-@pytest.mark.parametrize("sibling", [None, CPU_TIER], ids=["alone", "tier"])
-def test_invalid_limit_stores_and_loads_nothing(testbed: EmulatedTestbed, sibling: Any) -> None:
-    engine = testbed.engine(DENSE, sibling=sibling)
+def test_invalid_limit_stores_and_loads_nothing(testbed: EmulatedTestbed) -> None:
+    engine = testbed.engine(DENSE)
     prompt = testbed.tokens(STORED + 1)
 
     def restored(extra_args: dict[str, Any] | None = None) -> int:

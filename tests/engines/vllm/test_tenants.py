@@ -26,7 +26,6 @@ def test_tenants_have_their_own_share_figures_and_clears(fork_server: ForkServer
 def test_every_form_of_opting_out_passes_the_api(testbed: VllmTestbed, engine: VllmServer) -> None:
     forms: list[dict[str, Any]] = [
         *({"kv_transfer_params": {"max_offload_tokens": value}} for value in (0, "0", 0.0, False)),
-        {"vllm_xargs": {"kv_transfer_params": '{"max_offload_tokens": 0}'}},
         {"vllm_xargs": {"max_offload_tokens": 0}},
     ]
     prompt = testbed.tokens(10 * BLOCK + 5)

@@ -134,6 +134,7 @@ def test_wrapper_script_runs_with_a_note(launcher: Path, tmp_path: Path) -> None
     [
         (sys.executable, "sglang serve M", "activate SGLang's environment"),
         (sys.executable, "-o secret_file=/missing vllm serve M", "cannot read the secret_file"),
+        (sys.executable, "-o tenants=/missing vllm serve M", "cannot read the tenants' file"),
         (f"{sys.executable} -ES", "vllm serve M", "cannot load akv's client"),
         ("/removed/bin/python", "vllm serve M", "repair its environment"),
     ],

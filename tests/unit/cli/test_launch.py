@@ -149,7 +149,9 @@ def test_docker_line_mounts_only_what_the_engine_needs(
     (short_path / "my model").mkdir()
     (short_path / "my model/weights").symlink_to("../blobs/1")
     (short_path / "key").touch()
-    arguments = ["--option", f"secret_file={short_path}/key", *shlex.split(command), "--root-path", "/usr"]
+    (short_path / "tenants").touch()
+    options = ["--option", f"secret_file={short_path}/key", "--option", f"tenants={short_path}/tenants"]
+    arguments = [*options, *shlex.split(command), "--root-path", "/usr"]
 
     line, _ = print_docker(*arguments)
 
@@ -159,7 +161,7 @@ def test_docker_line_mounts_only_what_the_engine_needs(
         f"{short_path}/hf:/huggingface",
         f"{short_path}/sockets:/run/akv:ro",
         f"{short_path}/cache/akv/client/current:/opt/akv/python:ro",
-        *(f"{short_path}/{name}:{short_path}/{name}:ro" for name in ("my model", "blobs", "key")),
+        *(f"{short_path}/{name}:{short_path}/{name}:ro" for name in ("my model", "blobs", "key", "tenants")),
     }
     assert {
         ("-w", str(short_path)),
