@@ -16,24 +16,24 @@ from controlplane.gateway.dataplane import plan_to_message
 from tests.support.backends import needs_spdk
 from tests.support.blocks import KIB, MIB, count_hits, random_keys, region_buffers, store_blocks
 from tests.support.dataplane import RPC_SECONDS, Dataplane, TestCard, make_plan
-from tests.support.local_reads import Rig, metric
+from tests.support.local_reads import EACH_IO_ENGINE, Rig, metric
 from tests.support.process_memory import mappings_with
 from tests.support.procs import START, wait_until
-from tests.support.softcard import Card, new_secret_file
+from tests.support.softcard import Card
 
 pytestmark = pytest.mark.usefixtures("steady_memory")
 
 TIER = 32 * MIB
 HOUR = 3600
-# Values that pass through a socket's staging buffer, the heap, and a local read or write.
-SIZES = (2 * KIB, 100 * KIB, MIB + 1000)
+# Values that pass through a local read or write, the heap, and a socket's staging buffer.
+SIZES = (MIB + 1000, 100 * KIB, 2 * KIB)
 # The card and the gateway round ages to milliseconds.
 ROUNDING_SECONDS = 0.01
 
 
-def start_card(rig: Rig, max_age: int | None, *options: str, serial: str = "L0P0", **more: Any) -> Card:
+def start_card(rig: Rig, max_age: int | None, *, serial: str = "L0P0", **more: Any) -> Card:
     limit = ["--max-age", str(max_age)] if max_age else []
-    return rig.card(rig.files(1, serial), *limit, *options, serial=serial, capacity=256 * MIB, **more)
+    return rig.card(rig.files(1, serial), *limit, serial=serial, capacity=256 * MIB, **more)
 
 
 def start_gateway(rig: Rig, max_age: int, *cards: Card, **settings: Any) -> Dataplane:
@@ -104,11 +104,10 @@ def test_idle_gateway_erases_expired_values(rig: Rig) -> None:
         wait_until(lambda: count_hits(client, marked.blocks) == 0, "the card to expire the blocks")
 
 
-@pytest.mark.parametrize("tls", [False, True])
-def test_deleted_values_leave_no_trace_in_any_buffer(rig: Rig, tls: bool) -> None:
-    secret = str(new_secret_file(rig.directory)) if tls else None
-    card = start_card(rig, HOUR, *([f"--dhchap-secret-file={secret}"] if secret else []))
-    writer, reader = (start_gateway(rig, HOUR, card, dhchap_secret_file=secret) for _ in range(2))
+@EACH_IO_ENGINE
+def test_deleted_values_leave_no_trace_in_any_buffer(rig: Rig) -> None:
+    card = start_card(rig, HOUR)
+    writer, reader = (start_gateway(rig, HOUR, card) for _ in range(2))
     through, behind = Marked(), Marked()
     with writer.client(tcp=True, immutable_values=True) as client:
         through.put(client)

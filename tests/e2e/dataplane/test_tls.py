@@ -28,6 +28,7 @@ from tests.support.backends import needs_spdk
 from tests.support.blocks import MIB, count_hits, random_keys, store_blocks, store_on_each_card
 from tests.support.dataplane import Dataplane, TestCard
 from tests.support.memory_cgroup import memory_cgroup
+from tests.support.process_memory import mappings_with
 from tests.support.procs import DEFAULT_TIMEOUT, Program, wait_until
 from tests.support.softcard import Card, card_cli, new_secret_file
 
@@ -146,6 +147,21 @@ def assert_outcomes(dataplane: Dataplane, cards: Sequence[TestCard], expected: M
     with dataplane.client() as client:
         for blocks in store_on_each_card(dataplane, client, 1).values():
             assert count_hits(client, blocks) == 1
+
+
+def test_gateway_with_a_maximum_age_keeps_no_decrypted_record(short_path: Path) -> None:
+    marker = os.urandom(256)
+    blocks = {os.urandom(32): marker * 400}
+    with two_hosts(short_path) as hosts:
+        options = (f"--dhchap-secret-file={hosts.secret}", "--max-age=3600")
+        card = hosts.card(hosts.storage, "CARD", STORAGE_V4, *options)
+        with hosts.dataplane(dhchap_secret_file=hosts.secret, max_age="1h") as dataplane:
+            dataplane.apply([planned(card, STORAGE_V4)])
+            assert dataplane.card("CARD").paths[0].protection == "tls"
+            with dataplane.client() as client:
+                assert client.put(list(blocks), list(blocks.values())) == [Status.OK]
+                assert count_hits(client, blocks) == 1
+            wait_until(lambda: not mappings_with(dataplane.running.pid, marker), "the marker to be erased")
 
 
 @pytest.mark.parametrize("gateway", GATEWAYS)
