@@ -89,7 +89,7 @@ class NamespacePublisher:
         try:
             while True:
                 self._add_opened()
-                await asyncio.to_thread(self._dataplane.publish_namespaces, *self._choose())
+                await asyncio.to_thread(lambda: self._dataplane.publish_namespaces(*self._choose()))
                 await asyncio.to_thread(self._save)
                 await asyncio.sleep(_PAUSE_SECONDS)
                 await take_event(self._changed, None)
@@ -103,7 +103,9 @@ class NamespacePublisher:
         self._changed.set()
 
     def _add_opened(self) -> None:
-        opened = self._dataplane.namespaces.take_opened()
+        table = self._dataplane.namespaces
+        # An engine's session may outlast any number of short jobs.
+        opened = table.take_opened() | {each.name for each in table.status()}
         earlier = [name for name in self._served if name not in opened]
         self._served = keep_recent([*earlier, *opened])
 
