@@ -71,13 +71,23 @@ TEST_F(TwoLevels, NamespaceGainsNothingByItsTenantsWithOrWithoutTheirNotices) {
   announce(2, 2);
   write(2, kCapacity);
   for (const bool has_notices : {false, true}) {
-    for (std::uint32_t number = 1; number <= 1024; ++number) {
-      if (has_notices) announce(tenant(1, number), 1);
+    for (std::uint32_t number = 1; has_notices && number <= 1024; ++number)
+      announce(tenant(1, number), 1);
+    for (std::uint32_t number = 1; number <= 1024; ++number)
       write(tenant(1, number), 10);
-    }
     EXPECT_NEAR(held(2), 3000, 10);
     EXPECT_NEAR(held(tenant(1, 1)), 2.5, 0.5);
   }
+}
+
+TEST_F(TwoLevels, TenantsWhoseNoticesAreLateGainOneShareTogether) {
+  announce(1, 1);
+  announce(2, 2);
+  write(2, kCapacity);
+  write(1, kCapacity);
+  for (std::uint32_t number = 1; number <= 1024; ++number)
+    write(tenant(1, number), 10);
+  EXPECT_NEAR(held(2), 2000, 2);
 }
 
 TEST_F(TwoLevels, IdleTenantLosesItsShare) {
