@@ -185,6 +185,8 @@ def test_size_of_an_unreachable_card_is_unknown(tmp_path: Path) -> None:
         "used_bytes",
         *EVICTION_METRICS,
         *WEAR_METRICS,
+        "max_age_ms",
+        "oldest_age_ms",
     }
 
 
