@@ -23,6 +23,7 @@ nav:
       - guide/peers.md
       - guide/kubernetes.md
       - guide/monitor.md
+      - guide/tenants.md
       - guide/security.md
   - Cluster:
       - cluster/install.md

@@ -140,6 +140,6 @@ class ClusterAlarm(StrEnum):
     """Too many gateways share one certificate, so the statistics omit some of those gateways."""
     CLEAR_QUOTA = "clear-quota"
     """The gateways of one certificate have cleared too many namespaces. See
-    docs/guide/security.md#clear-a-namespace."""
+    docs/guide/tenants.md#clear-a-tenant-or-a-namespace."""
     FABRIC_LINKS = "fabric-links"
     """A link of an InfiniBand fabric is lost, or has slowed down. See docs/fleet.md#test-the-fabrics."""
