@@ -77,7 +77,9 @@ def show_cleared(
     session: Session, response: cache_pb2.ClearNamespaceResponse, *, is_stopped: bool = False
 ) -> None:
     name, tenant = split_name(response.namespace.name)
-    document = to_document(response.namespace) | {"name": name, "tenant": tenant or None}
+    document = to_document(response.namespace)
+    if tenant:
+        document |= {"name": name, "tenant": tenant}
     session.show(document, partial(render_cache.cleared_text, program=session.program, is_stopped=is_stopped))
     warn_unmarked(session, response)
 

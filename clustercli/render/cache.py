@@ -39,7 +39,7 @@ def namespaces_table(document: dict[str, Any], *, all_tenants: bool = False) -> 
 
 
 def cleared_text(entry: dict[str, Any], program: str = "clustercli", *, is_stopped: bool = False) -> str:
-    name, tenant = entry["name"], entry["tenant"]
+    name, tenant = entry["name"], entry.get("tenant")
     text = f"Tenant {tenant} of namespace {name} is cleared." if tenant else f"Namespace {name} is cleared."
     if is_stopped:
         text += f" The server is stopped, so check the name with `{program} namespace list`."

@@ -55,7 +55,7 @@ def tenant_table(tenants: list[Document], *, lists_all: bool = False) -> Documen
     note = "The counts are prompt tokens by source. A namespace's figures include its tenants."
     if len(shown) < len(tenants):
         note += (
-            f" These are the largest {len(shown):,} of {len(tenants):,} tenants; "
+            f" This shows {len(shown):,} of {len(tenants):,} tenants, the largest first; "
             "`namespace list --all-tenants` shows all."
         )
     return {"title": "tenants", "headings": headings, "rows": rows, "note": note}

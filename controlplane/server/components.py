@@ -36,7 +36,6 @@ from controlplane.server.drives.unused import ClearMarker, MarkDrives
 from controlplane.server.endpoint import Endpoint
 from controlplane.server.errors import ServerError
 from controlplane.server.gateway import Gateway
-from controlplane.server.health.tenant_space import TenantSpace
 from controlplane.server.log import configure_log
 from controlplane.server.modes import ClusterMember, Mode
 from controlplane.server.peers.discovery import Discovery
@@ -44,6 +43,7 @@ from controlplane.server.peers.joining import StartingClears
 from controlplane.server.peers.reads import PeerReads
 from controlplane.server.peers.source import PeerCards
 from controlplane.server.settings import SettingsSource
+from controlplane.server.tenant_space import TenantSpace
 from controlplane.server.validation import Baseline, host_defaults, require_runnable
 from dataplane.saved_generations import GenerationsFile
 

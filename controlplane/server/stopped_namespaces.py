@@ -9,7 +9,7 @@ import asyncio
 import os
 import pwd
 from contextlib import AbstractContextManager, suppress
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 
 from akv.v1 import cache_pb2 as pb
 from controlplane.base.disk_errors import error_text
@@ -27,11 +27,9 @@ from controlplane.server.later_files import later_state_files
 from controlplane.server.namespaces import add_entries, no_room_text
 from controlplane.server.stopped_cache import lock_stopped
 from controlplane.server.validation import Baseline
-from dataplane._native import NamespaceTable
-from dataplane.engine_history import EngineHistory
-from dataplane.generations import GenerationStore
 from dataplane.namespaces import read_names
 from dataplane.saved_generations import GenerationsFile, SavedGenerations
+from dataplane.stopped import read_clears, read_model_uses, save_clear
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,10 +56,8 @@ def list_stopped(paths: ServerPaths) -> pb.ListNamespacesResponse:
         ServerError: The directory is inaccessible.
     """
     with state_errors(), _as_owner(paths, _owner(paths)):
-        table = NamespaceTable()
-        namespaces = {entry.name: entry for entry in GenerationStore(table, paths.work).list_clears()}
-        uses = [pb.ModelUse(**asdict(use)) for use in EngineHistory(table, paths.work).model_uses()]
-        add_entries(namespaces, read_names(paths.work), uses)
+        namespaces = {entry.name: entry for entry in read_clears(paths.work)}
+        add_entries(namespaces, read_names(paths.work), read_model_uses(paths.work))
     for namespace in namespaces.values():
         namespace.gateways = 0
     response = split_tenants(namespaces[name] for name in sorted(namespaces))
@@ -117,15 +113,12 @@ def _obstacle(paths: ServerPaths, saved: SavedGenerations, watermark: int, *, is
 
 
 def _save_clear(paths: ServerPaths, name: str) -> pb.CacheNamespace:
-    table = NamespaceTable()
-    store = GenerationStore(table, paths.work)
-    if table.clear(name) is None:
-        raise ServerError(no_room_text(name))
     try:
-        asyncio.run(store.save())
+        namespace = save_clear(paths.work, name)
     except OSError as error:
         raise ServerError(f"the clear was not confirmed, because {error_text(error)}") from error
-    namespace = next(entry for entry in store.list_clears() if entry.name == name)
+    if namespace is None:
+        raise ServerError(no_room_text(name))
     namespace.gateways = 0
     return namespace
 

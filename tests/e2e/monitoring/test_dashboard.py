@@ -13,6 +13,7 @@ from urllib.parse import urlencode
 
 import akv_client
 import yaml
+from akv_client import TokenSource
 
 from akv.cli.local import LocalCluster
 from tests.support.addresses import LoopbackNet
@@ -120,7 +121,9 @@ def test_every_query_returns_data(short_path: Path, tmp_path: Path, loopback_net
                 blocks = store_blocks(client, 4)
                 client.match_prefix(list(blocks))
                 count_hits(client, blocks)
-                client.for_tenant("acme").count_prompt_tokens({"drives": 1, "computed": 1})
+                client.for_tenant("acme").count_prompt_tokens(
+                    {TokenSource.OWN_CARD: 1, TokenSource.COMPUTED: 1}
+                )
 
             def traffic_is_visible() -> bool:
                 send_traffic()

@@ -17,7 +17,7 @@ from controlplane.gateway.config.schema import GatewayConfig
 from controlplane.server.health.peers import sharing_alarms
 from controlplane.server.health.snapshot import SharingState
 from controlplane.server.peers.clears import own_clears, relayed_clears, select_clears
-from controlplane.server.peers.messages import Answer, Failure
+from controlplane.server.peers.messages import MAX_CLEARS, Answer, Failure
 from controlplane.server.peers.protocol import read_answer
 from controlplane.server.peers.table import peer_devices, update_peers
 from dataplane._native import NamespaceTable
@@ -124,7 +124,7 @@ def test_no_answer_stops_the_server_displaces_its_card_or_changes_its_settings(b
         {"clears": {"a": [float("nan"), NONCE]}},
         {"relayed_clears": {"a": [float("-inf"), NONCE]}},
         {"clears": {"a": [1.0, NONCE * 2]}},
-        {"clears": {str(number): [1.0, NONCE] for number in range(20_000)}},
+        {"clears": {str(number): [1.0, NONCE] for number in range(MAX_CLEARS + 1)}},
         {"addresses": list(map(str, range(1000)))},
         {"addresses": ["a"] * 1_000_000},
         {"unknown": [0] * 1_000_000},
