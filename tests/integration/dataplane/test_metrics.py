@@ -61,7 +61,8 @@ def test_requests_are_counted_by_namespace_operation_and_card(
     page = (REPO_ROOT / "docs/reference/metrics.md").read_text()
     documented = set(re.findall(r"`(xkv_gateway_\w+?)(?:_total)?[`{]", page))
     of_clusters = re.compile("xkv_gateway_(cluster_|certificate_|plan_in_sync)")
-    expected = {name for name in documented if not of_clusters.match(name)}
+    of_tenants = re.compile("xkv_gateway_tenant_(prompt|prefill)_")  # `render` adds these to the collector's.
+    expected = {name for name in documented if not of_clusters.match(name) and not of_tenants.match(name)}
     assert {family.name for family in exported.collect()} == expected
 
     nonzero = {
