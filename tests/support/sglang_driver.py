@@ -171,10 +171,11 @@ class Driver:
             return self._backend.batch_set_v1(keys, slots, extra_info)
         return self._backend.batch_set_v2([PoolTransfer(pool, slots, keys=keys)], extra_info)[pool]
 
-    def store_node(self, prompt: list[str], pages: list[int], is_repeat: bool) -> Any:
-        """Store the last pages of `prompt`, as the hook for a node of SGLang's tree does."""
-        self._backend.begin_store(is_repeat=is_repeat)
-        return self.store(prompt[-len(pages) :], pages, prefix=prompt[: -len(pages)])
+    def store_nodes(self, prompt: list[str], nodes: list[list[int]], is_repeat: bool) -> None:
+        """Store nodes of `prompt`, given as positions, on one thread, as the hook for SGLang's tree does."""
+        for pages in nodes:
+            self._backend.begin_store(is_repeat=is_repeat)
+            assert all(self.store([prompt[page] for page in pages], pages, prefix=prompt[: pages[0]]))
 
     def load(self, keys: list[str], pages: list[int], pool: str = "kv") -> Any:
         if pool == "kv":
