@@ -11,11 +11,10 @@ from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from pathlib import Path
 
-from akv_client.attach.engines import find_engine, parse_option_words
+from akv_client.attach.engines import find_engine, find_tenants_file, parse_option_words
 from akv_client.attach.folder import PROGRAM
 from akv_client.compat.flags import parse_flags
 from akv_client.compat.releases import OVERRIDE_VARIABLE, newest_release
-from akv_client.tenant_list import is_path
 from huggingface_hub.constants import HF_HOME, HF_HUB_CACHE
 
 _OFFICIAL_IMAGES = {"vLLM": "vllm/vllm-openai", "SGLang": "lmsysorg/sglang"}
@@ -140,11 +139,11 @@ def _mount_files(command: Sequence[str], option_words: Sequence[str]) -> list[st
     names += command[2:3]  # as in `vllm serve MODEL`
     options = parse_option_words(option_words)
     names.append(options.get("secret_file", ""))
-    if is_path(options.get("tenants", "")):
-        names.append(options["tenants"])
+    if tenants_file := find_tenants_file(options):
+        names.append(tenants_file)
         # Mounting the directory would avoid this, but could give the container the user's whole home.
         print(
-            f"akv: the container follows {options['tenants']} only while the file is changed in place, as "
+            f"akv: the container follows {tenants_file} only while the file is changed in place, as "
             "with `>>`; an editor may replace the file",
             file=sys.stderr,
         )

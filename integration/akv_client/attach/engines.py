@@ -12,6 +12,7 @@ from typing import Any
 from akv_client.compat.flags import Flag, find_flag, parse_flags
 from akv_client.connector_options import STOP_SECONDS, ConnectorOptions, OffloadOptions, parse_options
 from akv_client.sglang.refusals import REFUSED_SETTINGS, REFUSED_WRITE_POLICY, WRITE_POLICY_FIX
+from akv_client.tenant_list import is_path
 from akv_client.vllm.transfer_config import add_connector
 
 PYTHON_NAME = r"python[\d.]*t?"
@@ -176,6 +177,12 @@ def parse_option_words(words: Sequence[str]) -> dict[str, Any]:
         except json.JSONDecodeError:
             options[name] = text
     return options
+
+
+def find_tenants_file(options: Mapping[str, Any]) -> str | None:
+    """Return the file that lists the tenants in a result of `parse_option_words`, if there is one."""
+    value: str = options.get("tenants", "")
+    return value if is_path(value) else None
 
 
 def attach(

@@ -21,6 +21,7 @@ from akv_client.attach.engines import (
     Engine,
     attach,
     find_engine,
+    find_tenants_file,
     is_python,
     is_script,
     parse_option_words,
@@ -28,7 +29,7 @@ from akv_client.attach.engines import (
 from akv_client.attach.folder import PROGRAM
 from akv_client.compat.releases import check_release
 from akv_client.connector_options import ConnectorOptions, read_secret_file
-from akv_client.tenant_list import is_path, read_file
+from akv_client.tenant_list import read_file
 
 EXIT_REFUSED = 2
 LLM_ARGUMENT = (
@@ -168,8 +169,8 @@ def check_launch(command: Sequence[str], options: Mapping[str, Any], folder: Pat
         )
     if "secret_file" in options:
         _check_secret_file(options["secret_file"])
-    if is_path(options.get("tenants", "")):
-        _check_tenants_file(options["tenants"], options.get("namespace", ConnectorOptions.namespace))
+    if tenants_file := find_tenants_file(options):
+        _check_tenants_file(tenants_file, options.get("namespace", ConnectorOptions.namespace))
     paths = [str(folder), os.environ.get("PYTHONPATH", "")]
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, paths))}
     python = _find_interpreter(program, command)
