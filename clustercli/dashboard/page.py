@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from akv.v1 import cluster_pb2, fleet_pb2
-
 from clustercli.dashboard.elements import Element, badge, bold, element, empty, notice, small, table, tone_of
 from clustercli.dashboard.graph import fabric_graph
 from clustercli.output import to_document

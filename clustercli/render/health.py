@@ -10,9 +10,9 @@ from dataclasses import asdict
 from operator import itemgetter
 from typing import Any, NamedTuple
 
-from akv.v1 import cache_pb2, cluster_pb2
 from google.protobuf.message import Message
 
+from akv.v1 import cache_pb2, cluster_pb2
 from clustercli.output import to_document
 from clustercli.render.advice import engine_notes, size_note
 from clustercli.render.max_age import max_age_document

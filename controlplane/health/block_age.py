@@ -6,9 +6,9 @@ import os
 from collections.abc import Iterator
 from typing import Annotated
 
-from akv.v1 import cluster_pb2 as pb
 from pydantic import BaseModel, Field
 
+from akv.v1 import cluster_pb2 as pb
 from controlplane.base.units import duration_text
 from controlplane.model.alarm_names import CardAlarm
 from controlplane.model.alarms import Alarm

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 
 from akv.v1 import cache_pb2
-
 from controlplane.model.alarm_names import CardAlarm
 from controlplane.model.alarms import (
     AUTH_FAILED,

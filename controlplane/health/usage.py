@@ -8,7 +8,6 @@ from collections.abc import Sequence
 from dataclasses import asdict
 
 from akv.v1 import cluster_pb2 as pb
-
 from controlplane.health.identify import CardIdentifier, IdentifyError, SubsystemIdentity
 from controlplane.health.wear import WearMonitor
 from controlplane.model.nvme import CardPath

@@ -13,7 +13,6 @@ from typing import Literal
 
 from akv.v1 import cluster_pb2 as pb
 from akv.v1 import dataplane_pb2
-
 from controlplane.base.addresses import HostPort
 from controlplane.base.backoff import Deadline
 from controlplane.base.config.errors import ConfigError

@@ -3,12 +3,12 @@
 from collections.abc import Iterator
 from pathlib import Path
 
-from akv.v1 import dataplane_pb2 as pb
-from akv.v1.cache_pb2 import TenantCounts
 from akv_client.transfer.stats import COUNTERS, HISTOGRAMS
 from akv_client.vllm.restore.record import Deferral
 from prometheus_client.parser import text_string_to_metric_families
 
+from akv.v1 import dataplane_pb2 as pb
+from akv.v1.cache_pb2 import TenantCounts
 from controlplane.gateway.metrics import STATS_HELP, ClusterStatus, GatewayStatus, render
 from controlplane.health.card_cli import ListedCard
 from controlplane.health.card_metrics import CardCollector, Reading

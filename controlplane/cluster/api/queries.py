@@ -8,7 +8,6 @@ from collections.abc import Iterable
 from dataclasses import asdict, replace
 
 from akv.v1 import cluster_pb2
-
 from controlplane.base.addresses import HostPort
 from controlplane.base.backoff import Deadline
 from controlplane.base.logging import LogRateLimiter, get_logger

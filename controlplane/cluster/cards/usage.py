@@ -8,7 +8,6 @@ from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 
 from akv.v1 import cluster_pb2 as pb
-
 from controlplane.base.backoff import Deadline
 from controlplane.base.request_errors import Unavailable
 from controlplane.cluster.etcd.connection import EtcdConnection, require_cluster

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from akv.v1.dataplane_pb2 import CardStatus
-
 from controlplane.model.alarm_names import CardAlarm, PeerAlarm
 from controlplane.model.alarms import (
     AUTH_FAILED,

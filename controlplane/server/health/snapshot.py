@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any
 
 from akv.v1 import cache_pb2, cluster_pb2, dataplane_pb2
-
 from controlplane.gateway.metrics import GatewayStatus
 from controlplane.health.block_age import AgeReport
 from controlplane.health.card_metrics import CardCollector

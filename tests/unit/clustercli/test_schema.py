@@ -6,9 +6,9 @@ import re
 from typing import Any
 
 import pytest
+
 from akv.v1 import cache_pb2, pki_pb2
 from akv.v1 import cluster_pb2 as pb
-
 from clustercli.commands.pki import pki_document
 from clustercli.output import to_document
 from clustercli.render import cluster as render_cluster

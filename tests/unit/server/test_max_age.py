@@ -8,9 +8,9 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+
 from akv.v1 import cache_pb2
 from akv.v1 import cluster_pb2 as pb
-
 from clustercli.render.health import status_document
 from clustercli.render.max_age import max_age_texts
 from controlplane.gateway.config.schema import ConfigError, GatewayConfig
