@@ -94,6 +94,11 @@ bool PrefixRefresher::push(Queue& queue, const kv::EngineKey& key, std::uint64_t
 void PrefixRefresher::send(Queues::iterator position) {
   const auto& [serial, keyspace_id] = position->first;
   Queue& queue = position->second;
+  // kMaxKeysInAllQueues can refuse even a queue's first key, and an empty batch would never finish.
+  if (queue.keys.empty()) {
+    queues_.erase(position);
+    return;
+  }
   const auto batch = std::make_shared<Batch>();
   batch->op = queue.is_software ? Op::exists : Op::get;  // A GET without buffers retrieves the envelopes.
   batch->counts_as_read = queue.is_software;
