@@ -1,7 +1,7 @@
 // The maximum age of a card's values, and the clock that measures it.
 //
-// A value's life has three parts. It is served until two margins before the limit. Reads that have begun,
-// also those of lent records, get one margin to finish. The card then has the last margin to erase the value.
+// A value's life has three parts. It is served until two margins before the limit. During the next margin,
+// it may be erased together with an older neighbour. Otherwise the card erases it in the last margin.
 #pragma once
 
 #include <chrono>

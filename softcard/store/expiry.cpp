@@ -107,15 +107,22 @@ bool Expiry::is_due() noexcept {
 // A backlog gets half of the writer's time at first, and all of it once half of the margin has passed.
 void Expiry::run() noexcept {
   const CardTime started = max_age_.now();
+  bool can_continue = false;
   try {
+    // A segment that has failed stays the oldest, and could otherwise take the time of every batch.
+    auto due = due_segments();
+    std::erase_if(failed_, [&](std::uint32_t segment) { return std::ranges::count(due, segment) == 0; });
+    std::ranges::stable_partition(due, [this](std::uint32_t segment) { return !failed_.contains(segment); });
     errno = 0;
-    const bool succeeded = erase(due_segments(), kPhaseWhileServing);
-    error_ = succeeded ? 0 : (errno != 0 ? errno : EIO);
+    const bool succeeded = erase(due, kPhaseWhileServing);
+    if (!succeeded) error_ = errno != 0 ? errno : EIO;
+    if (succeeded && failed_.empty()) error_ = 0;
+    can_continue = succeeded;
   } catch (const std::bad_alloc&) {
     error_ = ENOMEM;
   }
   const CardTime now = max_age_.now();
-  if (error_ != 0) {
+  if (!can_continue) {
     next_check_ = now + max_age_.check_interval();
     if (const auto occurrences = error_log_.count(); occurrences != 0) {
       log_event(Level::error, "erase_failed",
@@ -150,8 +157,10 @@ bool Expiry::erase(std::span<const std::uint32_t> segments, std::chrono::millise
   for (const Pass& pass : passes) {
     if (release(pass) && zero(pass, through)) {
       zeroed.push_back(&pass);
+      failed_.erase(pass.segment.index);
     } else {
       error = errno;
+      failed_.insert(pass.segment.index);
     }
     if (erased.passed(Clock::now())) break;
   }
@@ -192,8 +201,8 @@ bool Expiry::release(const Pass& pass) {
   return true;
 }
 
-// Ignores pins. No expired record has been lent since it expired, so a read that is still running has
-// hung. Its gateway then finds a wrong checksum, and reports a miss.
+// Ignores pins, because a hung reader must not stop the expiry. A gateway that is still reading an expired
+// record finds a wrong checksum, and reports a miss.
 bool Expiry::zero(const Pass& pass, CardTime through) {
   const SegmentInfo& segment = pass.segment;
   if (segment.sequence == 0 || pass.frees_segment)

@@ -9,6 +9,7 @@
 #include <atomic>
 #include <chrono>
 #include <cstdint>
+#include <set>
 #include <span>
 #include <vector>
 
@@ -67,6 +68,7 @@ class Expiry {
   EraseSchedule& schedule_;
   MaxAge& max_age_;
   CardTime next_check_{};
+  std::set<std::uint32_t> failed_;  // the due segments whose last erase has failed
   std::atomic<int> error_{0};
   LogRateLimiter error_log_;
 };

@@ -213,8 +213,7 @@ void Recovery::run() {
   }
   index_.end_recovery();
   const StoreStats stats = index_.stats();
-  // Expired records leave gaps too.
-  log_event(gaps_ == 0 || erasures != nullptr ? Level::info : Level::warning, "store_recovered",
+  log_event(gaps_ == 0 ? Level::info : Level::warning, "store_recovered",
             {{"keys", stats.keys},
              {"bytes", stats.bytes},
              {"segments", replayed_ - dropped_},
@@ -281,7 +280,7 @@ void Recovery::replay_by_scan(const FoundSegment& segment) {
   SegmentInfo extent = segment.info;
   extent.record_bytes = bytes_before(end_known ? next->previous_used : layout.segment_bytes, layout);
   SegmentScan scan = reader_.scan(extent);
-  gaps_ += scan.gaps;
+  if (segment.info.scale.tick_ms == 0) gaps_ += scan.gaps;  // Under a maximum age, the expiry leaves gaps.
   writer_.resume(extent, scan);
   drop_stale(scan.table, extent, layout);
   if (segment.unsynced) restore_stale_marks(segment, scan.table);
