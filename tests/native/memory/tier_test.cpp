@@ -365,5 +365,13 @@ TEST_F(AgedMemoryTier, FillsStayCheapWhileTheSizeChanges) {
   EXPECT_LE(tier_mappings().size(), 200U);
 }
 
+TEST(AgeClock, CountsAPauseOfTheMachineAndNeverGoesBack) {
+  using std::chrono::hours;
+  AgeClock clock;
+  const BootTime start = clock.at(hours(1000), hours(1));
+  EXPECT_EQ(clock.at(hours(1030), hours(1)) - start, hours(30));
+  EXPECT_EQ(clock.at(hours(500), hours(2)) - start, hours(31));
+}
+
 }  // namespace
 }  // namespace akv::memory::test
