@@ -113,7 +113,7 @@ class Supervisor(Supervised):
             try:
                 await self._wait_exit(process, ended)
             finally:
-                code = process.returncode
+                code = self.returncode
                 if code is None:
                     self._log("Process ended while its I/O hangs", pid=process.pid)
                     code = 1

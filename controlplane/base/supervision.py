@@ -108,7 +108,7 @@ class Supervised(ABC):
     async def _wait_exit(self, process: asyncio.subprocess.Process, read_pipe: Coroutine[Any, Any, T]) -> T:
         """Return the result of `read_pipe`, which finishes at EOF. Cancellation stops the process.
 
-        Afterwards, `process.returncode` is None if the process cannot be reaped.
+        Afterwards, `self.returncode` is None if the process cannot be reaped.
         """
         self._process = process
         reader = asyncio.create_task(read_pipe)
