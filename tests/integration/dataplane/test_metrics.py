@@ -18,6 +18,7 @@ from tests.support.procs import wait_until
 from tests.support.softcard import Card
 
 EVICTION_METRICS = {"eviction_age_ms", "since_eviction_ms"}
+AGE_METRICS = {"max_age_ms", "oldest_age_ms"}
 WEAR_METRICS = {
     "drive_written_bytes_total",
     "drive_stored_bytes_total",
@@ -89,7 +90,8 @@ def test_requests_are_counted_by_namespace_operation_and_card(
     [reported] = status.cards
     assert min(reported.metrics["read_bytes_total"], reported.metrics["written_bytes_total"]) >= 3000
     assert reported.metrics["capacity_bytes"] == 64 * MIB
-    assert set(reported.metrics) == set(status.card_metric_help) - EVICTION_METRICS - WEAR_METRICS
+    absent = EVICTION_METRICS | WEAR_METRICS | AGE_METRICS
+    assert set(reported.metrics) == set(status.card_metric_help) - absent
     assert "sessions" in status.gauge_names
     assert "gets" not in status.gauge_names
 
@@ -186,8 +188,7 @@ def test_size_of_an_unreachable_card_is_unknown(tmp_path: Path) -> None:
         "used_bytes",
         *EVICTION_METRICS,
         *WEAR_METRICS,
-        "max_age_ms",
-        "oldest_age_ms",
+        *AGE_METRICS,
     }
 
 

@@ -29,6 +29,7 @@ class ScriptedDataplane:
 
     def __init__(self) -> None:
         self.sequences: list[int] = []
+        self.max_age = 0
         self.namespaces = NamespaceTable()
         self.unblocked = threading.Event()
         self.unblocked.set()
@@ -55,6 +56,9 @@ class ScriptedDataplane:
 
     def delivered_bytes(self) -> dict[str, int]:
         return {}
+
+    def memory_tier_oldest_age(self) -> None:
+        return None
 
     def heartbeat(self) -> float:
         return 0.0
