@@ -484,7 +484,7 @@ def _store_node(store: Callable[..., None], controller: Any, operation: Any) -> 
     try:
         tenant = backend.tenants.of_store(operation.id)
     except KeyError:  # A tenant's clear would not reach pages that were stored without the tenant.
-        logger.warning("akv: dropped a store, because SGLang did not report its request in time")
+        logger.warning("akv: dropped a store, because its request is too old or was not reported in time")
         return
     with _queuing_repeats:
         backend.begin_store(is_repeat=operation.id in _repeated_stores)
