@@ -95,7 +95,8 @@ def prune(context: typer.Context, yes: Yes = False) -> None:
     if not yes:
         consequences = (
             "Every namespace without a connected client loses its blocks, and so does every tenant that no "
-            "gateway has served since its start."
+            "gateway has served since its start. With thousands of namespaces or tenants, or if a gateway "
+            "cannot report its tenants, some that are in use lose their blocks too."
         )
         confirm(consequences, '"prune"', "prune")
     response = session.call("namespace prune", cache_pb2.PruneNamespacesRequest(), WRITE_SECONDS)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 import time
 from collections import Counter
@@ -34,6 +35,8 @@ from controlplane.model.namespace_names import check_namespace_name, is_tenant, 
 from controlplane.model.namespaces import REPORT_WARMUP_SECONDS
 
 _PRUNE_ATTEMPTS = 8
+# For how long after a refusal a repeated prune accepts the loss of unreported tenants.
+_REPEAT_SECONDS = 600
 _is_nonce = re.compile("[0-9a-f]{32}").fullmatch
 
 log = get_logger("namespaces")
@@ -57,6 +60,7 @@ class NamespaceAdmin:
         self._cards = cards
         self._limiter = LogRateLimiter(burst=10)
         self._verified_term = 0
+        self._prune_refused_at = -math.inf
 
     async def list_all(self) -> pb.ListNamespacesResponse:
         """Return the namespaces and tenants that have blocks, a client, or a generation of their own."""
@@ -138,7 +142,26 @@ class NamespaceAdmin:
         reports = await self._reports.summary(with_tenants=True)
         if not reports.complete:
             raise Unavailable("the leader has not heard from all gateways yet; try again in 20 s")
-        return await self._prune(reports, "were pruned by an administrator")
+        if not reports.tenants_complete:
+            self._require_repeat()
+        response = await self._prune(reports, "were pruned by an administrator")
+        self._prune_refused_at = -math.inf
+        return response
+
+    def _require_repeat(self) -> None:
+        """Refuse a prune until late reports of tenants have had time to arrive.
+
+        The refusal must end, because the reports stay incomplete with too many tenants, or with a leader of a
+        release without tenants.
+        """
+        waited = time.monotonic() - self._prune_refused_at
+        if waited > _REPEAT_SECONDS:
+            self._prune_refused_at = time.monotonic()
+        if not REPORT_WARMUP_SECONDS <= waited <= _REPEAT_SECONDS:
+            raise Unavailable(
+                "nothing was pruned, because the leader may not know all tenants in use; try again in "
+                f"{REPORT_WARMUP_SECONDS} s, which empties the tenants that are still unreported then"
+            )
 
     async def verify_restored(self, election_state: Callable[[], ElectionState]) -> None:
         """On the leader, prune the namespaces after a restore or recovery, once the gateways have reported.

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from akv.v1 import cache_pb2 as pb
-from controlplane.base.request_errors import InvalidRequest, ResourceExhausted
+from controlplane.base.request_errors import InvalidRequest, ResourceExhausted, Unavailable
 from controlplane.cluster.api import namespaces
 from controlplane.cluster.api.namespaces import NamespaceAdmin
 from controlplane.cluster.status.alarms import namespace_alarms
@@ -32,14 +32,19 @@ async def client(etcd: EtcdCluster) -> AsyncIterator[EtcdClient]:
 
 
 @pytest.fixture
-def admin(client: EtcdClient) -> NamespaceAdmin:
+def reports() -> pb.ReportSummary:
+    return pb.ReportSummary(complete=True, tenants_complete=True)
+
+
+@pytest.fixture
+def admin(client: EtcdClient, reports: pb.ReportSummary) -> NamespaceAdmin:
     host: Any = SimpleNamespace(
         membership=object(),
         request_client=client,
         verified_generations=None,
         snapshot=lambda _: read_snapshot(client),
         record=lambda *_: None,
-        summary=AsyncMock(return_value=pb.ReportSummary(complete=True)),
+        summary=AsyncMock(return_value=reports),
     )
     return NamespaceAdmin(host, host, host, host, host)
 
@@ -105,6 +110,26 @@ async def test_tenants_have_quotas_of_their_own(
     await admin.clear("c")
     await admin.prune()
     await admin.clear(tenants[3])
+
+
+async def test_a_prune_without_all_tenants_reports_must_be_repeated(
+    admin: NamespaceAdmin, client: EtcdClient, reports: pb.ReportSummary, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    listed, missing = full_name("a", "listed"), full_name("a", "missing")
+    reports.namespaces["a"].gateways[""] = reports.tenants[listed].gateways[""] = 1
+    reports.tenants_complete = False
+    clock = Mock()
+    monkeypatch.setattr(namespaces, "time", clock)
+    for now in (0, 19, 3600):
+        clock.monotonic.return_value = now
+        with pytest.raises(Unavailable, match="tenants"):
+            await admin.prune()
+    assert await generation(client, missing) == ""
+    clock.monotonic.return_value += 20
+    assert (await admin.prune()).kept_tenants == 1
+    assert await generation(client, listed) == "" != await generation(client, missing)
+    with pytest.raises(Unavailable, match="tenants"):
+        await admin.prune()
 
 
 async def test_a_full_quota_blocks_only_the_new_namespaces_of_its_certificate(
