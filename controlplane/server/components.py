@@ -44,6 +44,7 @@ from controlplane.server.peers.source import PeerCards
 from controlplane.server.settings import SettingsSource
 from controlplane.server.tenant_space import TenantSpace
 from controlplane.server.validation import Baseline, host_defaults, require_runnable
+from dataplane.namespaces import read_names
 from dataplane.saved_generations import GenerationsFile
 
 _FIRST_CARD_PORT = 4420
@@ -203,7 +204,11 @@ class Server:
         """Keep `tenant_space` up to date until cancelled."""
         reader = NamespaceUsageReader(CardIdentifier(dhchap_secret_file=self.mode.secret_file))
         await self.tenant_space.run(
-            reader, self.cards, lambda: bool(self.gateway and self.gateway.has_tenants)
+            reader,
+            self.cards,
+            await asyncio.to_thread(read_names, self.paths.work),
+            lambda: bool(self.gateway and self.gateway.has_tenants),
+            shares_cards=bool(self.mode.peers) or isinstance(self.mode, ClusterMember),
         )
 
     def listen_addresses(self, port: int) -> list[CardPath]:

@@ -11,7 +11,8 @@ from controlplane.model.namespace_names import is_tenant, namespace_id
 from controlplane.server.card import Card
 
 _READ_SECONDS = 10.0
-# A reading runs a process for each card, so a server that knows of no tenant looks less often.
+# A reading runs a process for each card, so a server that knows of no tenant looks only for those of other
+# gateways, and less often.
 _IDLE_SECONDS = 60.0
 
 
@@ -22,14 +23,20 @@ class TenantSpace:
         self.used: Mapping[str, int] = {}
 
     async def run(
-        self, reader: NamespaceUsageReader, cards: Sequence[Card], serves_tenants: Callable[[], bool]
+        self,
+        reader: NamespaceUsageReader,
+        cards: Sequence[Card],
+        served_before: Sequence[str],
+        serves_tenants: Callable[[], bool],
+        *,
+        shares_cards: bool,
     ) -> None:
-        """Read the cards at intervals until cancelled."""
-        names: list[str] = []
+        """Read the cards at intervals until cancelled. `served_before` has the names of earlier runs."""
+        names = list(filter(is_tenant, served_before))
         idle = Deadline(0)
         while True:
             await asyncio.sleep(_READ_SECONDS)
-            if not (names or serves_tenants() or idle.expired):
+            if not (names or serves_tenants() or (shares_cards and idle.expired)):
                 continue
             idle = Deadline(_IDLE_SECONDS)
             usage = await reader.read({card.serial: (card.spec.nqn, card.addresses) for card in cards})
