@@ -52,7 +52,7 @@ def list_namespaces(
 
 
 def clear(context: typer.Context, name: Name, tenant: Tenant = None) -> None:
-    """Make every block of a namespace and its tenants unreachable, or those of one tenant."""
+    """Make every block of a namespace unreachable, or with --tenant only one tenant's blocks."""
     session = session_of(context)
     request = cache_pb2.ClearNamespaceRequest(name=name_to_clear(name, tenant))
     show_cleared(session, session.call("namespace clear", request, WRITE_SECONDS))

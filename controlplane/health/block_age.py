@@ -1,4 +1,4 @@
-"""What a card reports about the age of its blocks, and the alarm about blocks that outlive the limit."""
+"""A card's report of its blocks' age, and the alarm for blocks that outlive the maximum age."""
 
 from __future__ import annotations
 

@@ -146,7 +146,7 @@ def with_kept_tenants(
     known: GenerationTable,
     etcd_cluster_id: int,
 ) -> dict[str, str]:
-    """Return `kept`, followed by those tenants of its namespaces that qualify in the same way, and fit.
+    """Return the namespaces in `kept`, followed by the tenants that also keep their generation.
 
     `reported` has the tenants' own generations by full name. Every other tenant gets the new default
     generation, so the prune may delete its record although its namespace is kept.

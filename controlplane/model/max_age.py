@@ -1,4 +1,4 @@
-"""The maximum age of blocks, as users write it. In the code it is whole seconds, and 0 is no limit."""
+"""Parses and formats the setting `max_age`. The parsed value is in whole seconds, and 0 means no limit."""
 
 from __future__ import annotations
 

@@ -10,8 +10,8 @@ from typing import NamedTuple, TypeVar
 T = TypeVar("T")
 
 MAX_NAME_BYTES = 128
-# A tenant is a child of its namespace. Its *full name* joins both names with this character, and stands for
-# the tenant wherever a namespace's name can: in keys, clears, counters and notices to cards.
+# A tenant's *full name* is the namespace's name, TENANT_SEPARATOR and the tenant's name. Keys, clears,
+# counters and notices to cards identify a tenant by its full name.
 TENANT_SEPARATOR = "\x1f"
 # A slot plan can be large, because it lists every namespace that was cleared.
 MAX_PLAN_BYTES = 64 << 20
@@ -64,7 +64,7 @@ def is_tenant(name: str) -> bool:
 
 
 def of_kind(by_name: Mapping[str, T], *, tenants: bool) -> dict[str, T]:
-    """Return the entries of tenants, or those of namespaces. Each kind has limits of its own."""
+    """Return only the tenants' entries if `tenants` is True, and otherwise only the namespaces' entries."""
     return {name: value for name, value in by_name.items() if is_tenant(name) == tenants}
 
 

@@ -11,8 +11,8 @@ from controlplane.model.namespace_names import is_tenant, namespace_id
 from controlplane.server.card import Card
 
 _READ_SECONDS = 10.0
-# A reading runs a process for each card, so a server that knows of no tenant looks only for those of other
-# gateways, and less often.
+# A reading runs a process for each card, so a server that knows of no tenant reads its cards only if other
+# gateways use the cards too, and at this longer interval.
 _IDLE_SECONDS = 60.0
 
 

@@ -147,7 +147,7 @@ def clear_namespace(
     as_json: JsonFlag = False,
     timeout: Timeout = None,
 ) -> None:
-    """Make every block of a namespace and its tenants unreachable, or those of one tenant.
+    """Make every block of a namespace unreachable, or with --tenant only one tenant's blocks.
 
     The server may be stopped. Its peers then get the clear only at its next start, so the exit code is 1.
     """

@@ -1,5 +1,5 @@
-// The clock for the age of values. Like Clock it never goes back, but it also counts a suspend of the host,
-// and a pause of a virtual machine, which shows only as a forward step of the wall clock.
+// The monotonic clock for the age of values. Unlike Clock, BootClock counts a suspend of the host, and also a
+// pause of a virtual machine, which shows only as a forward step of the wall clock.
 #pragma once
 
 #include <algorithm>

@@ -1,5 +1,5 @@
-// The eviction policy's record of the values that have one `namespace_id`: those of a tenant, or those that a
-// namespace stored without a tenant.
+// The eviction policy's record of the values that have one `namespace_id`. An account belongs to a tenant, or
+// to a namespace for the values that were stored without a tenant.
 #pragma once
 
 #include <chrono>

@@ -16,7 +16,7 @@ inline constexpr std::size_t kMaxCacheNameBytes = 128;
 // A card or a memory tier keeps a share and a size for this many namespaces and tenants with values.
 inline constexpr std::size_t kMaxCacheNamespaces = 65'536;
 
-// What a gateway knows about a namespace or a tenant.
+// The state of a namespace or a tenant, as a gateway announces it to the cards.
 struct NamespaceState {
   static constexpr std::uint8_t kNoTag = 0xFF;
 

@@ -1,4 +1,4 @@
-"""What the commands show of tenants, and the clears of tenants and of a stopped server."""
+"""Tenants' figures in the commands' output, and clears on a running and on a stopped server."""
 
 from __future__ import annotations
 
