@@ -277,7 +277,7 @@ class Dataplane:
     def set_dhchap_secret(self, secret: str) -> None:
         """Replace the DH-HMAC-CHAP secret for new connections to cards."""
 
-    def tenants(self) -> set[str]:
+    def names_with_secrets(self) -> set[str]:
         """Return the namespaces that have a secret."""
     def publish_namespaces(self, named: set[str], unnamed: set[str]) -> None:
         """Tell the software cards and the memory tier which blocks of these namespaces are still reachable.

@@ -111,7 +111,7 @@ class NamespacePublisher:
 
     def _choose(self) -> tuple[set[str], set[str]]:
         """Return the namespaces to publish with their names, and those to publish without."""
-        with_secret = self._dataplane.tenants()
+        with_secret = self._dataplane.names_with_secrets()
         named = {*self._served, *with_secret}
         # The control plane knows the names of cleared namespaces, which can be too many for a card.
         cleared = self._generations.cleared_names()

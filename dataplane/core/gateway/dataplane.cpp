@@ -252,7 +252,7 @@ void Dataplane::set_secrets(Secrets secrets) {
   run_on_all_workers([](Worker& worker) { worker.check_session_secrets(); }, kPlanTimeout);
 }
 
-std::set<std::string> Dataplane::tenants() const {
+std::set<std::string> Dataplane::names_with_secrets() const {
   const auto secrets = shared_.secrets.current();
   std::set<std::string> names;
   for (const auto& [name, secret] : *secrets)

@@ -102,7 +102,7 @@ class Dataplane {
   // std::runtime_error if a worker does not respond.
   void set_secrets(Secrets secrets);
   // Returns the namespaces that have a secret.
-  [[nodiscard]] std::set<std::string> tenants() const;
+  [[nodiscard]] std::set<std::string> names_with_secrets() const;
   // Tells the software cards and the memory tier which values of these namespaces clients can still reach.
   // The cards also get the names in `named`. Call it from one thread.
   void publish_namespaces(const std::set<std::string>& named, const std::set<std::string>& unnamed);

@@ -338,7 +338,7 @@ void bind_dataplane(nb::module_& module) {
       .def("delivered_bytes", &Dataplane::delivered_bytes)
       .def("incompatible_clients", &Dataplane::incompatible_clients)
       .def("set_secrets", &set_secrets, "secrets"_a)
-      .def("tenants", &Dataplane::tenants)
+      .def("names_with_secrets", &Dataplane::names_with_secrets)
       .def("publish_namespaces", &Dataplane::publish_namespaces, "named"_a, "unnamed"_a,
            nb::call_guard<nb::gil_scoped_release>())
       .def("set_dhchap_secret", &Dataplane::set_dhchap_secret, "secret"_a)
