@@ -30,6 +30,10 @@ MEASURES = {
     "write": "written_bytes_per_second",
     "latency": "lookup_p99_seconds",
 }
+NO_GATEWAY = (
+    "No gateway reports to the cluster, so no engine can use the cache. Start a gateway on each GPU host: "
+    "see docs/cluster/gateways.md#start-a-gateway."
+)
 HEADINGS = ("hit ratio", "read", "write", "lookup p50 / p99")
 
 
@@ -81,11 +85,11 @@ def _latency_text(numbers: Document) -> str:
 
 
 def _memory_tier_text(tier: Document | None) -> str:
-    """Describe the use and size in a `MemoryTier`, without the reason why the tier is off."""
+    """Describe the use and size in a `MemoryTier`."""
     if tier is None:
         return "unknown"
     if tier["off_reason"]:
-        return "off"
+        return f"off: {tier['off_reason']}"
     return f"{format_bytes(tier['used_bytes'])} of {format_bytes(tier['size_bytes'])}{backlog_text(tier)}"
 
 
@@ -149,6 +153,8 @@ def window_text(seconds: float, age_seconds: float) -> str:
 def traffic_warnings(traffic: Document) -> list[str]:
     """Return warnings about engines of one model that share no blocks, and about missing traffic reports."""
     warnings = _fingerprint_warnings(traffic)
+    if traffic["lacks_gateway"]:
+        warnings.append(NO_GATEWAY)
     if late := traffic["late_gateway_count"]:
         warnings.append(
             f"The recent traffic of late gateways is missing: {late} of {traffic['gateway_count']}."

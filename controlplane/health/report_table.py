@@ -109,6 +109,7 @@ class ReportTable:
     def __init__(self, started_at: float, *, is_live: bool = False) -> None:
         self._certificates: defaultdict[str, _CertificateReports] = defaultdict(_CertificateReports)
         self._complete_at = started_at + REPORT_WARMUP_SECONDS
+        self._is_live = is_live
         self._history = TrafficHistory(started_at, is_live=is_live)
 
     def add(self, certificate: str, request: pb.ReportGatewayRequest, now: float) -> None:
@@ -158,6 +159,9 @@ class ReportTable:
         )
         response.gateway_count = len(gateways)
         response.late_gateway_count = sum(age > REPORT_WARMUP_SECONDS for *_, age in gateways)
+        # One server always has a gateway, and raises an alarm while that gateway is down.
+        if not self._is_live and now >= self._complete_at and not response.over_quota:
+            response.lacks_gateway = response.late_gateway_count == response.gateway_count
         for _, name, gateway_id, age in gateways[:MAX_LISTED_GATEWAYS]:
             _, report = self._certificates[name].reports[gateway_id]
             response.gateways.add(

@@ -316,7 +316,10 @@ def test_engines_hit_ratio_counts_only_the_tokens_that_their_own_caches_missed()
     table = ReportTable(0, is_live=True)
     table.add("pod", report(1, fits, overflows, plain, cards=cards), 25)
     traffic = table.traffic(25)
-    expected = {"": 0.6, "fits": 0, "overflows": 0.75, "plain": 0.5, "A": 0.3, "B": 0.1}
+    # The engines look up two thirds of the blocks, and restore 60 % of their tokens, 40 % from cards.
+    from_cards = (2 * 0.4 + 0.5) / 3
+    expected = {"": (2 * 0.6 + 0.5) / 3, "fits": 0, "overflows": 0.75, "plain": 0.5}
+    expected |= {"A": 0.75 * from_cards, "B": 0.25 * from_cards}
     for period in ("total", "current"):
         series = (traffic.cluster, *traffic.namespaces, *traffic.cards)
         assert {each.name: getattr(each, period).hit_ratio for each in series} == pytest.approx(expected)
@@ -326,6 +329,35 @@ def test_engines_hit_ratio_counts_only_the_tokens_that_their_own_caches_missed()
         False,
         False,
     ]
+
+
+@pytest.mark.parametrize(
+    ("recent", "ratio"),
+    [
+        ([row("a", prompt_blocks=10, prompt_hits=10), row("b", prompt_blocks=10, prompt_hits=5)], 0.75),
+        ([row("engine", prompt_blocks=10, prompt_hits=7, read_bytes=700)], 0.7),
+        ([row("engine", prompt_blocks=10)], 0),
+        ([row("engine", prompt_blocks=10, prompt_hits=9)], None),
+        ([row("engine", prompt_tokens={"drives": 3, "computed": 1})], 0.75),
+        ([row("engine", prompt_tokens={"engine": 9}), row("a", prompt_blocks=10, prompt_hits=2)], 0.2),
+    ],
+    ids=["clients", "client in its namespace", "misses", "tokens to come", "earlier lookup", "own cache"],
+)
+def test_recent_hit_ratio_beside_an_engine_that_was_idle(recent: list, ratio: float | None) -> None:
+    table = ReportTable(0, is_live=True)
+    table.add("pod", report(1, row("engine", prompt_blocks=4, prompt_tokens={"computed": 1000})), 10)
+    table.add("pod", report(1, *recent, id=2), 200)
+    current = table.traffic(200).cluster.current
+    assert (current.hit_ratio if current.HasField("hit_ratio") else None) == pytest.approx(ratio)
+
+
+@pytest.mark.parametrize("is_live", [False, True])
+def test_cluster_lacks_a_gateway_for_as_long_as_none_reports(is_live: bool) -> None:
+    table = ReportTable(0, is_live=is_live)
+    lacks = [table.traffic(now).lacks_gateway for now in (1, 30)]
+    table.add("pod", report(1), 40)
+    lacks += [table.traffic(now).lacks_gateway for now in (41, 70, 10_000)]
+    assert lacks == ([False] * 5 if is_live else [False, True, False, True, True])
 
 
 @pytest.mark.parametrize(("now", "window"), [(3, 3), (60, 60), (124, 54)])
