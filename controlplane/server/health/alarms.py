@@ -44,7 +44,7 @@ def list_alarms(snapshot: Snapshot) -> list[Alarm]:
         explained |= {card.serial for card in troubled} - own
     if snapshot.gateway is not None:
         alarms += _gateway_alarms(snapshot.gateway, explained)
-    if not snapshot.is_serving:
+    if _lacks_cards(snapshot):
         remedy = "resolve the other alarms; the engines recompute their prompts meanwhile"
         alarms.append(
             Alarm(
@@ -55,6 +55,13 @@ def list_alarms(snapshot: Snapshot) -> list[Alarm]:
         alarms = [alarm for alarm in alarms if alarm not in expected]
         alarms.append(Alarm("warning", ServerAlarm.STARTING, snapshot.host, "the server is starting", "wait"))
     return sorted(alarms)
+
+
+def _lacks_cards(snapshot: Snapshot) -> bool:
+    """Return True if the cards are the reason why nothing is cached. A gateway that is down knows no card."""
+    if snapshot.gateway is not None and snapshot.gateway.problems and not snapshot.connections:
+        return bool(snapshot.cards) and all(card.problem for card in snapshot.cards)
+    return not snapshot.is_serving
 
 
 def _is_due_to_start(alarm: Alarm, starting: Collection[str]) -> bool:

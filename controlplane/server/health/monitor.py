@@ -27,12 +27,17 @@ _NUMBER = re.compile(r"(?<!\S)\d[\d.,]*")
 async def publish_state(server: Server) -> Snapshot:
     """Observe the server once, and update its HTTP endpoint."""
     snapshot = await observe(server)
-    cause = "none of this server's cards is in service" if snapshot.is_serving else NOT_CACHING
-    not_ready = None if snapshot.is_ready else f"{cause}; run akv status"
+    not_ready = None if snapshot.is_ready else f"{_unready_cause(snapshot)}; run akv status"
     alarms = list_alarms(snapshot)
     health, _ = assess(alarms, list_cards(server, snapshot))
     server.endpoint.publish(render_metrics(snapshot, alarms, health), not_ready)
     return snapshot
+
+
+def _unready_cause(snapshot: Snapshot) -> str:
+    if snapshot.gateway is not None and snapshot.gateway.problems:
+        return "the gateway is starting or down"
+    return "none of this server's cards is in service" if snapshot.is_serving else NOT_CACHING
 
 
 async def monitor(server: Server) -> None:

@@ -44,7 +44,8 @@ def connected(*serials: str, active: bool = True, fault: str = "") -> GatewaySta
         ([SERVING], connected("A", fault="slow"), ["card-slow"]),
         ([SERVING, SICK], connected("A", "B"), ["card-sick"]),
         ([SICK], connected("B", fault="slow"), ["no-cards", "card-sick"]),
-        ([SERVING], GatewayState({"akv-dataplane": "exited"}), ["gateway-down", "no-cards"]),
+        ([SERVING], GatewayState({"akv-dataplane": "exited"}), ["gateway-down"]),
+        ([], GatewayState({"akv-dataplane": "exited"}), ["gateway-down"]),
         ([SERVING], None, []),
         ([SICK], None, ["no-cards", "card-sick"]),
         ([], connected("REMOTE"), []),
@@ -56,7 +57,7 @@ def test_alarms_and_readiness(
 ) -> None:
     state = snapshot(cards, gateway)
     assert [alarm.name for alarm in list_alarms(state)] == expected
-    assert state.is_serving == ("no-cards" not in expected)
+    assert state.is_serving == {"no-cards", "gateway-down"}.isdisjoint(expected)
 
 
 @pytest.mark.parametrize(
