@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import accumulate
 
 from prometheus_client import generate_latest
@@ -12,6 +12,7 @@ from prometheus_client.core import HistogramMetricFamily, Metric
 from akv.v1 import dataplane_pb2
 from controlplane.base.version import package_version
 from controlplane.gateway.tenant_metrics import render_tenant_counters
+from controlplane.model.alarms import Alarm
 from controlplane.model.misses import MISS_REASONS
 from controlplane.model.plan import GatewayPlan
 from controlplane.model.token_sources import TOKEN_SOURCES
@@ -144,6 +145,8 @@ class ClusterStatus:
     Attributes:
         last_answer: Unix time of the last successful read, or None if there was none.
         certificate_expiry: Unix times by certificate, `leaf` or `ca`.
+        error: The reason why the latest read failed, or None.
+        outages: The cause and the fix for each card that the cluster keeps out of service, by serial.
     """
 
     stale: bool
@@ -152,6 +155,8 @@ class ClusterStatus:
     cards_without_slot: int
     problems: int
     certificate_expiry: Mapping[str, float]
+    error: str | None = None
+    outages: Mapping[str, Alarm] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,6 +12,9 @@ class ServerAlarm(StrEnum):
     """The server is restarting its dataplane or its control loop."""
     STARTING = "starting"
     """The server or its gateway is starting. The alarm ends when every process serves or has failed."""
+    CLUSTER_STALE = "cluster-stale"
+    """The gateway cannot read its cluster. It keeps its cards, but no card joins or returns to service. See
+    docs/cluster/gateways.md#troubleshoot."""
     SOCKET_MISSING = "socket-missing"
     """The gateway's socket was moved or deleted, so no new engine can connect."""
     THREAD_LIMIT = "thread-limit"
@@ -123,7 +126,8 @@ class ClusterAlarm(StrEnum):
     CERTIFICATE_EXPIRED = "certificate-expired"
     """A certificate has expired. See docs/cluster/recover.md#renew-a-certificate."""
     CARD_MISSING = "card-missing"
-    """The card is registered, but no enabled host lists it. See docs/cluster/operate.md#retire-a-card."""
+    """The card is registered, but no enabled host lists it. A gateway's `akv serve` also has this alarm. See
+    docs/cluster/operate.md#retire-a-card."""
     CARD_CLI_FAILED = "card-cli-failed"
     """A host cannot list its cards. The registered cards keep their last known state."""
     DRAIN_WITHOUT_STOP = "drain-without-stop"

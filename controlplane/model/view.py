@@ -93,6 +93,7 @@ class GatewayView:
 
     Attributes:
         plan: The current plan, or None before `adopt` or the first successful read.
+        snapshot: The latest snapshot that was accepted, or None.
         stale: The reason that the latest read was discarded, or None.
         slots_moved: The number of times that a card has changed its slot.
         problems: Messages about the latest snapshot's invalid or conflicting records.
@@ -101,6 +102,7 @@ class GatewayView:
 
     def __init__(self, limits: PollLimits, num_dbs: int, pinned_uuid: str | None = None) -> None:
         self.plan: GatewayPlan | None = None
+        self.snapshot: ClusterSnapshot | None = None
         self.stale: str | None = None
         self.slots_moved = 0
         self.problems: tuple[str, ...] = ()
@@ -175,6 +177,7 @@ class GatewayView:
         refusal = self._identity.admit(snapshot)
         if refusal is not None:
             return self.failed(refusal, now)
+        self.snapshot = snapshot
         events = self._clear_stale(now)
         before = self.plan
         self.plan, problems = self._next_plan(snapshot, self._gate.counts(now, is_poll))

@@ -22,13 +22,13 @@ from controlplane.cluster.membership.local import LocalMember
 from controlplane.cluster.membership.monitor import QuorumMonitor, QuorumState
 from controlplane.cluster.security.host_credentials import HostCredentials
 from controlplane.cluster.status.alarms import (
-    card_alarms,
     certificate_alarms,
     namespace_alarms,
     quorum_alarms,
     quota_alarms,
     service_alarm,
 )
+from controlplane.cluster.status.card_alarms import card_alarms
 from controlplane.etcd.client import EtcdClient
 from controlplane.etcd.cluster_records import read_checks
 from controlplane.etcd.codec import RecordError

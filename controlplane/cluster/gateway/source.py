@@ -12,6 +12,7 @@ from controlplane.base.tasks import until_first, wait_for_event
 from controlplane.cluster.gateway.clears import relay_clears
 from controlplane.cluster.gateway.cluster_secret import ClusterSecret
 from controlplane.cluster.gateway.members import MAX_MEMBERS, MemberSource
+from controlplane.cluster.gateway.outages import outage_alarms
 from controlplane.cluster.gateway.reader import ClusterReader
 from controlplane.cluster.gateway.reports import send_reports, send_tenant_reports
 from controlplane.cluster.kubernetes.api import KubernetesApi
@@ -72,6 +73,8 @@ class EtcdCards(CardSource):
             cards_without_slot=len(self._view.surplus),
             problems=len(self._view.problems),
             certificate_expiry=self._certificate_expiry,
+            error=self._view.stale,
+            outages=outage_alarms(self._view.plan, self._view.snapshot) if self._view.plan else {},
         )
 
     def _resume(self, served: GatewayPlan | None) -> None:

@@ -10,6 +10,7 @@ from controlplane.health.block_age import overdue_alarms
 from controlplane.health.gateway_alarms import gateway_alarms
 from controlplane.model.alarm_names import CardAlarm, ServerAlarm
 from controlplane.model.alarms import SLOW, Alarm, drive_alarms
+from controlplane.server.health.cluster import cluster_alarms
 from controlplane.server.health.peers import sharing_alarms
 from controlplane.server.health.snapshot import CardState, GatewayState, Snapshot
 
@@ -37,6 +38,9 @@ def list_alarms(snapshot: Snapshot) -> list[Alarm]:
     for name in snapshot.unexpired_drives:
         alarms.append(Alarm("warning", ServerAlarm.UNEXPIRED_DRIVE, name, UNEXPIRED_TEXT, UNEXPIRED_REMEDY))
     explained = {card.serial for card in snapshot.cards if card.problem}
+    of_cluster = [alarm for alarm in cluster_alarms(snapshot) if alarm.subject not in explained]
+    alarms += of_cluster
+    explained |= {alarm.subject for alarm in of_cluster}
     if snapshot.sharing is not None:
         alarms += sharing_alarms(snapshot.host, snapshot.sharing, snapshot.connections)
         own = {card.serial for card in snapshot.cards}

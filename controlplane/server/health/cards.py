@@ -13,6 +13,7 @@ from controlplane.model.nvme import MAX_CARD_LIMIT
 from controlplane.model.plan import PlannedCard
 from controlplane.server.card import Card, address_text
 from controlplane.server.components import Server
+from controlplane.server.health.cluster import cluster_alarms
 from controlplane.server.health.peers import peer_state
 from controlplane.server.health.snapshot import CardState, Snapshot
 
@@ -34,10 +35,14 @@ def list_cards(server: Server, snapshot: Snapshot) -> pb.ListCardsResponse:
         )
     own = {card.serial for card in server.cards}
     hosts = {serial: peer.host or peer.address for peer in response.peers for serial in peer.serials}
+    causes = {alarm.subject: alarm.text for alarm in cluster_alarms(snapshot)}
+    draining = {serial for serial, card in planned.items() if card.draining}
     for remote in snapshot.connections:
-        if remote.serial not in own:
-            place = _remote_place(remote, planned.get(remote.serial), hosts.get(remote.serial))
-            response.cards.add(xdp_serial=remote.serial, slot=remote.slot, places=[place])
+        if (serial := remote.serial) not in own:
+            place = _remote_place(remote, planned.get(serial), hosts.get(serial), causes.get(serial))
+            response.cards.add(
+                xdp_serial=serial, slot=remote.slot, places=[place], draining=serial in draining
+            )
     return response
 
 
@@ -60,9 +65,14 @@ def _own_place(card: Card, state: CardState, snapshot: Snapshot) -> pb.CardPlace
     return place
 
 
-def _remote_place(card: CardStatus, planned: PlannedCard | None, peer: str | None) -> pb.CardPlace:
-    """Describe a card as the gateway sees it. Outside a group of peers, the card's address names its host."""
-    reason = lasting_fault(card) or (planned and planned.reason) or ""
+def _remote_place(
+    card: CardStatus, planned: PlannedCard | None, peer: str | None, cause: str | None
+) -> pb.CardPlace:
+    """Describe a card as the gateway sees it. Outside a group of peers, the card's address names its host.
+
+    `cause` is the reason why the card is out of service, if another host has reported one.
+    """
+    reason = cause or lasting_fault(card) or ""
     health = Health.HEALTHY if card.active else Health.SICK if reason else Health.UNKNOWN
     return pb.CardPlace(
         host=peer or (planned.paths[0].traddr if planned and planned.paths else ""),

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from controlplane.cluster.cards.vacancies import GONE_AFTER_CYCLES, Vacancies
-from controlplane.cluster.status.alarms import card_alarms
+from controlplane.cluster.status.card_alarms import card_alarms
 from controlplane.model.cards import (
     CardRecord,
     ClusterConfig,

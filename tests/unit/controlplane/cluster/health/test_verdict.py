@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from controlplane.cluster.health.updater import HealthInput, HealthPlan, plan_health
 from controlplane.cluster.health.verdict import Verdict, evaluate_health, next_record
 from controlplane.cluster.monitoring.metric_sources import HostSample, MetricsSnapshot, PathLoss
-from controlplane.cluster.status.alarms import card_alarms
+from controlplane.cluster.status.card_alarms import card_alarms
 from controlplane.model.alarms import LOSS
 from controlplane.model.card_check import NO_ANSWER, CardCheck
 from controlplane.model.cards import (

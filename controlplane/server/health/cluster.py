@@ -1,0 +1,50 @@
+"""The alarms of a gateway that takes its cards from a cluster (docs/reference/alarms.md). No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from datetime import UTC, datetime
+
+from controlplane.base.units import duration_text
+from controlplane.model.alarm_names import ServerAlarm
+from controlplane.model.alarms import Alarm
+from controlplane.server.health.snapshot import Snapshot
+
+# Reads also fail while etcd elects a leader, which deserves no alarm.
+_ELECTION_SECONDS = 5.0
+_STALE_REMEDY = (
+    "run clustercli alarms on a host of the cluster, and start the services that are down; if the cluster "
+    "works, see docs/cluster/gateways.md#troubleshoot"
+)
+
+
+def cluster_alarms(snapshot: Snapshot) -> Iterator[Alarm]:
+    """Yield an alarm if the cluster does not answer, and one for each card that it keeps out of service."""
+    status = snapshot.gateway.metrics if snapshot.gateway else None
+    if status is None or (cluster := status.cluster) is None:
+        return
+    since = cluster.last_answer or status.started
+    seconds = max(0.0, status.written - since)
+    has_never_answered = cluster.last_answer is None and cluster.error is not None
+    if not (cluster.stale and (seconds >= _ELECTION_SECONDS or has_never_answered)):
+        yield from cluster.outages.values()
+        return
+
+    age = duration_text(seconds)
+    start = f"{datetime.fromtimestamp(since, UTC):%Y-%m-%d %H:%M:%SZ}"
+    source = f"the cluster's last answer, {age} ago"
+    if cluster.last_answer is None:
+        start = f"the gateway started at {start}"
+        source = f"the saved plan, which is more than {age} old"
+    effect = "keeps its cards, but learns of no change" if status.plan else "has no cards yet"
+    text = f"the cluster has not answered for {age}, since {start}, and the gateway {effect}"
+    if cluster.error:
+        text += f" ({cluster.error})"
+    yield Alarm("warning", ServerAlarm.CLUSTER_STALE, snapshot.host, text, _STALE_REMEDY)
+    for alarm in cluster.outages.values():
+        remedy = (
+            f"resolve {ServerAlarm.CLUSTER_STALE}, because only the cluster can return the card to service; "
+            f"if this alarm then lasts, {alarm.remedy}"
+        )
+        yield replace(alarm, text=f"{alarm.text}, as of {source}", remedy=remedy)
