@@ -9,6 +9,7 @@ import math
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import cache, partial
 from itertools import accumulate
 from typing import NamedTuple
 
@@ -48,11 +49,12 @@ LATENCY_BOUNDS = (
 # The counters of a `TrafficCounts` message, flattened: the eight integers, the latencies, the misses and the
 # prompt tokens.
 Counts = Sequence[float]
+_BLOCKS, _HITS, _READ = range(3)
 _FIRST_MISS = 8 + len(LATENCY_BOUNDS) + 1
 _FIRST_SOURCE = _FIRST_MISS + len(MISS_REASONS)
 _NO_TRAFFIC: Counts = (0,) * (_FIRST_SOURCE + len(TOKEN_SOURCES))
-# Returns a hit ratio, given the counts of a series and of the `scope` that `_series` describes.
-_Ratio = Callable[[Counts, Counts], float | None]
+# Consecutive time steps, or None for the totals.
+_Period = range | None
 
 
 class Sample(NamedTuple):
@@ -129,6 +131,11 @@ class _SeriesTable:
         for name in idle[:-MAX_IDLE_SERIES]:
             self._add_total(OTHER, self.totals.pop(name))
 
+    def by_name(self) -> dict[str, _Traffic]:
+        return {
+            name: _Traffic(self.series.get(name, {}), total) for name, total in sorted(self.totals.items())
+        }
+
     def _add_total(self, name: str, counts: Counts) -> None:
         self.totals[name] = _sum([self.totals.pop(name, _NO_TRAFFIC), counts])
 
@@ -173,29 +180,26 @@ class TrafficHistory:
     def summary(self, now: float) -> pb.GetTrafficResponse:
         """Return the totals and the recent rates. The gateway fields are left unset."""
         self._advance(now)
-        namespaces, cards = self._namespaces.series, self._cards.series
-        cluster = self._sum_by_step(namespaces)
-        cluster_total = _sum(self._namespaces.totals.values())
-        # A card's part of the hit ratio is in proportion to its part of all the cards' hits.
-        card_scope = {
-            step: _with_hits(cluster[step], counts) for step, counts in self._sum_by_step(cards).items()
-        }
-        card_scope_total = _with_hits(cluster_total, _sum(self._cards.totals.values()))
-        whole = _Traffic(cluster, cluster_total)
-        all_cards = _Traffic(card_scope, card_scope_total)
-        response = pb.GetTrafficResponse(
+        namespaces = self._namespaces.by_name()
+        cards = self._cards.by_name()
+
+        @cache
+        def whole(period: _Period) -> _Cluster:
+            card_hits = sum(card.during(period)[_HITS] for card in cards.values())
+            return _Cluster(namespaces.values(), card_hits, period)
+
+        def card_figures(card: _Traffic, period: _Period) -> _Figures:
+            return whole(period).card_figures(card.during(period))
+
+        return pb.GetTrafficResponse(
             total_seconds=now - self._started_at,
             window_seconds=self._seconds(self._shown[-WINDOW_STEPS:]),
             age_seconds=now - self._started_at - self._shown_until,
             step_seconds=STEP_SECONDS,
-            cluster=self._series("", whole, whole),
+            cluster=self._series("", lambda period: whole(period).figures),
+            namespaces=[self._series(name, each.namespace_figures) for name, each in namespaces.items()],
+            cards=[self._series(name, partial(card_figures, each)) for name, each in cards.items()],
         )
-        for name, total in sorted(self._namespaces.totals.items()):
-            own = _Traffic(namespaces.get(name, {}), total)
-            response.namespaces.append(self._series(name, own, own))
-        for name, total in sorted(self._cards.totals.items()):
-            response.cards.append(self._series(name, _Traffic(cards.get(name, {}), total), all_cards))
-        return response
 
     def _advance(self, now: float) -> None:
         until = now - self._started_at
@@ -214,48 +218,97 @@ class TrafficHistory:
             return 0
         return min((steps[-1] + 1) * STEP_SECONDS, self._shown_until) - steps[0] * STEP_SECONDS
 
-    def _sum_by_step(self, series: Mapping[str, Mapping[int, Counts]]) -> dict[int, Counts]:
-        return {step: _sum(steps[step] for steps in series.values() if step in steps) for step in self._shown}
-
-    def _series(self, name: str, own: _Traffic, scope: _Traffic) -> pb.TrafficSeries:
-        """Build a series. For a card, `scope` is the cluster with all cards' hits, and otherwise `own`."""
-        # The totals decide the ratio's meaning, because a prompt's tokens are counted after the lookup.
-        has_engines = bool(_prompt_tokens(scope.total))
-        ratio: _Ratio = _block_ratio
-        if has_engines:
-            ratio = _token_ratio if own is scope else _cards_token_ratio
-
-        def rates(steps: Sequence[int]) -> pb.TrafficRates:
-            counts = own.during(steps)
-            asked = counts if own is scope else scope.during(steps)
-            return _rates(counts, asked[0], ratio(counts, asked), self._seconds(steps))
-
+    def _series(self, name: str, figures: Callable[[_Period], _Figures]) -> pb.TrafficSeries:
         window = self._shown[-WINDOW_STEPS:]
+        recent = figures(window)
+        steps = (range(step, step + 1) for step in self._shown)
         return pb.TrafficSeries(
             name=name,
-            total=_totals(own.total, scope.total[0], ratio(own.total, scope.total)),
-            current=rates(window) if window else None,
-            history=[rates([step]) for step in self._shown],
-            missed_blocks=_misses(own.during(window)),
+            total=_totals(*figures(None)),
+            current=_rates(*recent, self._seconds(window)) if window else None,
+            history=[_rates(*figures(step), self._seconds(step)) for step in steps],
+            missed_blocks=_misses(recent.counts),
         )
+
+
+class _Figures(NamedTuple):
+    """One series in one period. For a card, `blocks_asked` are those of the whole cluster."""
+
+    counts: Counts
+    blocks_asked: float
+    hit_ratio: float | None
 
 
 class _Traffic(NamedTuple):
     by_step: Mapping[int, Counts]
     total: Counts
 
-    def during(self, steps: Sequence[int]) -> Counts:
-        if len(steps) == 1:
-            return self.by_step.get(steps[0], _NO_TRAFFIC)
-        return _sum(self.by_step[step] for step in steps if step in self.by_step)
+    def during(self, period: _Period) -> Counts:
+        if period is None:
+            return self.total
+        if len(period) == 1:
+            return self.by_step.get(period[0], _NO_TRAFFIC)
+        return _sum(self.by_step[step] for step in period if step in self.by_step)
+
+    def is_from_engines(self, counts: Counts) -> bool:
+        """Return True if the hit ratio of a namespace's `counts` is one of tokens, and not of blocks."""
+        if any(counts[_FIRST_SOURCE:]):
+            return True
+        # An engine counts a prompt's tokens after the lookup. Until then, hits that it may never load earn no
+        # credit. Any other traffic without tokens comes from plain clients in the engine's namespace.
+        has_unread_hits = bool(counts[_HITS]) and not counts[_READ]
+        return has_unread_hits and any(self.total[_FIRST_SOURCE:])
+
+    def namespace_figures(self, period: _Period) -> _Figures:
+        counts = self.during(period)
+        ratio = (
+            restored_share(_prompt_tokens(counts)) if self.is_from_engines(counts) else _block_ratio(counts)
+        )
+        return _Figures(counts, counts[_BLOCKS], ratio)
+
+
+class _Cluster:
+    """The sum of all namespaces in one period.
+
+    The engines' hit ratio counts tokens, and that of plain clients counts blocks. The cluster's ratio is the
+    mean of the two, weighted by the blocks that each has looked up.
+    """
+
+    def __init__(self, namespaces: Iterable[_Traffic], card_hits: float, period: _Period) -> None:
+        of_engines: list[Counts] = []
+        of_clients: list[Counts] = []
+        for namespace in namespaces:
+            counts = namespace.during(period)
+            (of_engines if namespace.is_from_engines(counts) else of_clients).append(counts)
+        engines = _sum(of_engines)
+        clients = _sum(of_clients)
+        tokens = _prompt_tokens(engines)
+        client_ratio = _block_ratio(clients)
+        # The lookups that belong to the engines' tokens may lie in an earlier period.
+        weights = engines[_BLOCKS] or 1, clients[_BLOCKS]
+        counts = _sum([engines, clients])
+        self.figures = _Figures(
+            counts, counts[_BLOCKS], _mean([restored_share(tokens), client_ratio], weights)
+        )
+        clients_from_cards = client_ratio and min(client_ratio, card_hits / clients[_BLOCKS])
+        self._from_cards = _mean([restored_share(tokens, ("drives", "peers")), clients_from_cards], weights)
+        self._card_hits = card_hits
+
+    def card_figures(self, counts: Counts) -> _Figures:
+        """Give a card a part of the hit ratio, in proportion to its part of all the cards' hits."""
+        part = counts[_HITS] / self._card_hits if self._card_hits else 0
+        return _Figures(counts, self.figures.blocks_asked, self._from_cards and self._from_cards * part)
 
 
 def _sum(rows: Iterable[Counts]) -> Counts:
     return list(map(sum, zip(_NO_TRAFFIC, *rows, strict=True)))
 
 
-def _with_hits(counts: Counts, other: Counts) -> Counts:
-    return [counts[0], other[1], *counts[2:]]
+def _mean(ratios: Sequence[float | None], weights: Sequence[float]) -> float | None:
+    """Return the weighted mean of the ratios that are known. A single such ratio is returned exactly."""
+    known = [(ratio, weight) for ratio, weight in zip(ratios, weights, strict=True) if ratio is not None]
+    total = sum(weight for _, weight in known)
+    return sum(ratio * (weight / total) for ratio, weight in known) if known else None
 
 
 def _misses(counts: Counts) -> dict[str, float]:
@@ -270,20 +323,10 @@ def _prompt_tokens(counts: Counts) -> dict[str, int]:
     return {source: _uint64(round(count)) for source, count in zip(TOKEN_SOURCES, tokens, strict=True)}
 
 
-def _block_ratio(counts: Counts, scope: Counts) -> float | None:
-    hits = counts[1] - sum(count for reason, count in _misses(counts).items() if reason in LOAD_MISSES)
-    # Clamp the ratio, because the counters can be out of step: a card's hits and the looked-up blocks are
-    # read at different instants, and a failed load is counted later than its lookup.
-    return min(1.0, max(0.0, hits) / scope[0]) if scope[0] else None
-
-
-def _token_ratio(counts: Counts, _scope: Counts) -> float | None:
-    return restored_share(_prompt_tokens(counts))
-
-
-def _cards_token_ratio(counts: Counts, scope: Counts) -> float | None:
-    share = restored_share(_prompt_tokens(scope), ("drives", "peers"))
-    return share and share * counts[1] / max(scope[1], 1)
+def _block_ratio(counts: Counts) -> float | None:
+    hits = counts[_HITS] - sum(count for reason, count in _misses(counts).items() if reason in LOAD_MISSES)
+    # Clamp the ratio, because a failed load is counted later than its lookup.
+    return min(1.0, max(0.0, hits) / counts[_BLOCKS]) if counts[_BLOCKS] else None
 
 
 def _totals(counts: Counts, blocks_asked: float, hit_ratio: float | None) -> pb.TrafficTotals:
