@@ -36,13 +36,13 @@ class UnsupportedCallError(CallError):
 
 
 @contextmanager
-def connect(target: Target, timeout: float, action: str) -> Iterator[grpc.Channel]:
+def connect(target: Target, timeout: float, action: str | None) -> Iterator[grpc.Channel]:
     """Open a channel, and convert gRPC errors raised in the `with` block to CallError.
 
     Args:
         target: Host to call.
         timeout: The calls' deadline in seconds, for error messages.
-        action: Command name, used as the prefix of error messages.
+        action: Command name, used as the prefix of error messages. None gives only the cause.
     """
     with target.channel() as channel:
         try:
@@ -51,32 +51,32 @@ def connect(target: Target, timeout: float, action: str) -> Iterator[grpc.Channe
             raise _to_call_error(error, target, timeout, action) from None
 
 
-def _to_call_error(error: grpc.RpcError, target: Target, timeout: float, action: str) -> CallError:
+def _to_call_error(error: grpc.RpcError, target: Target, timeout: float, action: str | None) -> CallError:
     assert isinstance(error, grpc.Call)
     code, details = error.code(), error.details() or ""
     host = dict(error.trailing_metadata() or ()).get(HOST_METADATA)
     if host is not None:
-        return CallError(
-            f"{action} failed on {host}: {details}", EXIT_FAILED, transient=code in _TRANSIENT_CODES
-        )
+        subject = f"{action} failed on {host}" if action else host
+        return CallError(f"{subject}: {details}", EXIT_FAILED, transient=code in _TRANSIENT_CODES)
+    prefix = f"{action}: " if action else ""
     if code is grpc.StatusCode.DEADLINE_EXCEEDED:
         return CallError(
-            f"{action}: {target} did not respond within {timeout:g} s; "
+            f"{prefix}{target} did not respond within {timeout:g} s; "
             "see its log, or allow more time with --timeout",
             EXIT_UNREACHABLE,
             transient=True,
         )
     if code is grpc.StatusCode.UNAVAILABLE:
         return CallError(
-            f"{action}: {_describe_connection_failure(target, details)}", EXIT_UNREACHABLE, transient=True
+            f"{prefix}{_describe_connection_failure(target, details)}", EXIT_UNREACHABLE, transient=True
         )
     if code is grpc.StatusCode.UNIMPLEMENTED and target.is_socket:
         return UnsupportedCallError(
-            f"{action}: this needs a cluster host, but {target} belongs to `akv serve`; run clustercli on a "
+            f"{prefix}this needs a cluster host, but {target} belongs to `akv serve`; run clustercli on a "
             "cluster host, or pass its --host",
             EXIT_FAILED,
         )
-    return CallError(f"{action}: {target} returned {code.name}: {details}", EXIT_FAILED)
+    return CallError(f"{prefix}{target} returned {code.name}: {details}", EXIT_FAILED)
 
 
 def _describe_connection_failure(target: Target, details: str) -> str:

@@ -63,11 +63,11 @@ class Session:
     output: Output
     timeout: float | None
 
-    def call(self, action: str, request: Message, seconds: float = READ_SECONDS) -> Any:
+    def call(self, action: str | None, request: Message, seconds: float = READ_SECONDS) -> Any:
         """Call the RPC that takes `request` and return its response.
 
         Args:
-            action: Command name, used as the prefix of error messages.
+            action: Command name, used as the prefix of error messages. None gives only the cause.
             request: Request message; its type selects the RPC.
             seconds: Deadline, unless --timeout overrides it.
 

@@ -12,12 +12,13 @@ from clustercli.dashboard.graph import fabric_graph
 from clustercli.output import to_document
 from clustercli.render import traffic as render
 from clustercli.render.common import time_text
-from clustercli.render.health import STATUS_REQUESTS, fill, notices, status_document
+from clustercli.render.health import STATUS_REQUESTS, fill, memory_tier_texts, notices, status_document
 from clustercli.render.max_age import max_age_texts
 from clustercli.render.tenants import tenant_documents, tenant_table
 from clustercli.render.traffic import MEASURES, Document
 from controlplane.base.units import duration_text, format_bytes
 from controlplane.health.assessment import HEALTHY
+from controlplane.model.alarm_names import ServerAlarm
 from controlplane.model.alarms import STARTING
 
 _HEADINGS = [heading.capitalize() for heading in render.HEADINGS]
@@ -117,7 +118,8 @@ def _panels(
     in_cluster = "members" in data and "cards" in data
     slots = {card.xdp_serial: card.slot for card in data["cards"].cards} if in_cluster else {}
     yield "alarms", "alarms", _alarms(status)
-    yield "cache", "traffic", _cache(traffic, run_command) if traffic else ("Cache", None, [])
+    first_step = _first_step(traffic, run_command, "members" in readings) if traffic else None
+    yield "cache", "traffic", _cache(traffic, first_step) if traffic else ("Cache", None, [])
     if traffic and traffic["tenants"]:
         listing = data["tenants"] if "tenants" in data and not readings["tenants"].is_stale else None
         yield "tenants", "traffic", _tenants(tenant_documents(listing, data["traffic"]))
@@ -126,7 +128,7 @@ def _panels(
     if remote:
         yield "remote-cards", "cards", _cards("Remote cards", remote, series, slots)
     if traffic:
-        yield "gateways", "traffic", _gateways(traffic)
+        yield "gateways", "traffic", _gateways(traffic, status)
     if "members" in data:
         yield "quorum", "members", _quorum(data["members"], readings["cluster"])
     if data.get("fabrics"):
@@ -170,14 +172,31 @@ def _measures(series: Document) -> list[list[object]]:
     return [[element("strong", "", totals[key]), small(f"recent: {rates[key]}"), plots[key]] for key in plots]
 
 
-def _cache(traffic: Document, run_command: str) -> Panel:
-    content: list[object] = []
-    if not traffic["engine_groups"]:
-        commands = (f"{run_command} {engine} MODEL" for engine in ("vllm serve", "sglang serve --model-path"))
-        text = "No engine is connected. Serve a model, in the environment of vLLM or SGLang:"
-        content.append(notice("info", text, [element("code", "", command) for command in commands]))
+def _first_step(traffic: Document, run_command: str, in_cluster: bool) -> Element | None:
+    """Return the commands that connect an engine, if a gateway is ready and has no other clients."""
+    gateways = [gateway for gateway in traffic["gateways"] if not gateway["late"]]
+    totals = [series["total"] for series in traffic["namespaces"] if series["total"]]
+    had_plain_clients = any(
+        (total["blocks"] or total["read_bytes"] or total["written_bytes"]) and not total["prompt_tokens"]
+        for total in totals
+    )
+    if (
+        not gateways
+        or traffic["engine_groups"]
+        or had_plain_clients
+        or any(one["clients"] for one in gateways)
+    ):
+        return None
+    place = " on a gateway's host" if in_cluster else ""
+    text = f"No engine is connected. Serve a model{place}, in the environment of vLLM or SGLang:"
+    commands = (f"{run_command} {engine} MODEL" for engine in ("vllm serve", "sglang serve --model-path"))
+    return notice("info", text, [element("code", "", command) for command in commands])
+
+
+def _cache(traffic: Document, first_step: Element | None) -> Panel:
+    content: list[object] = [first_step]
     if not traffic["namespaces"]:
-        return "Cache", content, []
+        return "Cache", first_step or empty("No traffic yet."), []
     rows = ([bold(series["name"]), *_measures(series)] for series in traffic["namespaces"])
     charts = zip(_HEADINGS, _measures(traffic["cluster"]), strict=True)
     content += [
@@ -232,15 +251,21 @@ def _usage(card: Document) -> list[object]:
     return [bar, render.eviction_text(card), [badge(rate) if is_worn else rate, *map(small, details)]]
 
 
-def _gateways(traffic: Document) -> Panel:
+def _gateways(traffic: Document, status: Document) -> Panel:
     count = traffic["gateway_count"]
     states = ["late"] * traffic["late_gateway_count"]
     states += ["reporting"] * (count - len(states))
-    is_known = count or traffic["window_seconds"]
-    tile = _ratio("Gateways", states, "reporting") if is_known else Tile("Gateways", "unknown", tone="muted")
+    # A server knows at once that its gateway is down, long before the gateway's report is late.
+    if any(alarm["name"] == ServerAlarm.GATEWAY_DOWN for alarm in status["alarms"]):
+        tile = Tile("Gateways", "down", tone="bad")
+    elif count or traffic["window_seconds"]:
+        tile = _ratio("Gateways", states, "reporting")
+    else:
+        tile = Tile("Gateways", "unknown", tone="muted")
+    tiles = [Tile("Memory tier", *memory_tier_texts(status["memory_tier"])), tile]
     detail = render.gateway_table(traffic)
     content = _text_table(detail) if count else empty("No gateway has reported.")
-    return detail["title"].capitalize() if count > len(detail["rows"]) else "Gateways", content, [tile]
+    return detail["title"].capitalize() if count > len(detail["rows"]) else "Gateways", content, tiles
 
 
 def _quorum(listed: cluster_pb2.GetMembersResponse, cluster: Reading) -> Panel:

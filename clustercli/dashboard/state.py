@@ -57,7 +57,7 @@ class _Source:
             self.supported = False
             self.error = None
         except CallError as error:
-            self.error = str(error).removeprefix("dashboard").lstrip(": ")
+            self.error = str(error)
         finally:
             self.due_at = time.monotonic() + (REFRESH_SECONDS if self.error else self.interval)
             self.task = None
@@ -77,7 +77,7 @@ class DashboardState:
     """
 
     def __init__(self, session: Session, run_command: str) -> None:
-        self._call = partial(session.call, "dashboard")
+        self._call = partial(session.call, None)
         self._run_command = run_command
         requests = {
             **STATUS_REQUESTS,

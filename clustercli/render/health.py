@@ -17,7 +17,7 @@ from clustercli.output import to_document
 from clustercli.render.advice import engine_notes, size_note
 from clustercli.render.max_age import max_age_document
 from clustercli.render.status import UNREACHABLE_UNKNOWN
-from clustercli.render.traffic import Document, peer_text, traffic_warnings
+from clustercli.render.traffic import Document, backlog_text, peer_text, traffic_warnings
 from controlplane.base.units import format_bytes
 from controlplane.health.assessment import assess
 from controlplane.model.alarms import STARTING
@@ -101,19 +101,42 @@ def _traffic(traffic: Document) -> Document:
         "recent_age_seconds": traffic["age_seconds"],
         "from_peers": traffic["from_peers"],
         "engines": sum(group["engines"] for group in traffic["engine_groups"]),
+        "clients": sum(gateway["clients"] for gateway in traffic["gateways"] if not gateway["late"]),
         "models": sorted({model for group in traffic["engine_groups"] for model in group["models"]}),
         "warnings": traffic_warnings(traffic),
     }
 
 
 def fill(cards: Iterable[Document]) -> tuple[float | None, str]:
-    """Return the used share of the serving cards' space and a text with the bytes, if they are known."""
+    """Return the used share and a text with the bytes, of the serving cards that report their space."""
     serving = [card for card in cards if card["serving"]]
-    if not serving or not all(card["capacity_bytes"] for card in serving):
+    known = [card for card in serving if card["capacity_bytes"]]
+    if not known:
         return None, ""
-    capacity = sum(card["capacity_bytes"] for card in serving)
-    used = sum(card["used_bytes"] for card in serving)
-    return used / capacity, f"{format_bytes(used)} of {format_bytes(capacity)} used"
+    capacity = sum(card["capacity_bytes"] for card in known)
+    used = sum(card["used_bytes"] for card in known)
+    text = f"{format_bytes(used)} of {format_bytes(capacity)} used"
+    if len(known) < len(serving):
+        text += f" on {len(known)} of {len(serving)} cards"
+    return used / capacity, text
+
+
+def memory_tier_texts(tier: Document | None) -> tuple[str, str]:
+    """Return the used share of a status document's `memory_tier`, or its state, and the details."""
+    if tier is None:
+        return "unknown", ""
+    # Further reasons are listed with --json, and in the table of gateways.
+    reason = next(iter(tier["off_reasons"]), "")
+    if tier["gateways_off"] == tier["gateways"]:
+        return "off", reason
+    text = (
+        f"{format_bytes(tier['used_bytes'])} of {format_bytes(tier['size_bytes'])} used{backlog_text(tier)}"
+    )
+    if tier["gateways_off"]:
+        text += f"; off on {tier['gateways_off']} of {tier['gateways']} gateways: {reason}"
+    elif tier["gateways"] > 1:
+        text += f", on {tier['gateways']} gateways"
+    return f"{tier['used_bytes'] / max(tier['size_bytes'], 1):.0%}", text
 
 
 class Notice(NamedTuple):

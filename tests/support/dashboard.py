@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 
-from playwright.sync_api import Browser, Locator, Page, ViewportSize, expect
+from playwright.sync_api import Browser, Locator, Page, ViewportSize, expect, sync_playwright
 
+from tests.support.prerequisites import require_programs
 from tests.support.procs import START, Program
 
 DESKTOP = ViewportSize(width=1265, height=720)  # A window of 1,280 pixels, less its scroll bar.
@@ -17,8 +19,35 @@ _CLIPPED = """all => all.filter(one =>
     one.scrollWidth > one.clientWidth + 1
     || (one.matches("section:not(#events) .content") && getComputedStyle(one).overflowY != "visible")
 ).map(one => one.innerText)"""
+_BROKEN_NUMBERS = r"""() => {
+    const broken = [];
+    const texts = document.createTreeWalker(document.body, NodeFilter.SHOW_TEXT);
+    while (texts.nextNode()) {
+        for (const match of texts.currentNode.data.matchAll(/\d{1,3}(,\d{3})+/g)) {
+            const range = new Range();
+            range.setStart(texts.currentNode, match.index);
+            range.setEnd(texts.currentNode, match.index + match[0].length);
+            if (range.getClientRects().length > 1) broken.push(match[0]);
+        }
+    }
+    return broken;
+}"""
+# The browser logs the failed requests of a page whose dashboard command has stopped or was restarted.
+_OUTAGES = ("net::ERR_", "status of 403")
 
 expect.set_options(timeout=90_000)
+
+
+@contextmanager
+def open_browser() -> Iterator[Browser]:
+    require_programs("chromium")
+    chromium = shutil.which("chromium")
+    flags = ["--disable-gpu", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"]
+    with (
+        sync_playwright() as playwright,
+        closing(playwright.chromium.launch(executable_path=chromium, args=flags)) as browser,
+    ):
+        yield browser
 
 
 @contextmanager
@@ -37,7 +66,7 @@ def open_page(browser: Browser, dashboard: Program, folder: Path) -> Iterator[Pa
             yield page
         finally:
             page.screenshot(path=folder / "dashboard.png", full_page=True)
-    assert [text for text in incidents if "net::ERR_" not in text] == []
+    assert [text for text in incidents if not any(outage in text for outage in _OUTAGES)] == []
     assert all(request.startswith(url) for request in requests)
 
 
@@ -47,7 +76,8 @@ def tile(page: Page, title: str) -> Locator:
 
 
 def assert_fits_the_window(page: Page) -> None:
-    """Assert that nothing scrolls sideways, and that only the events scroll down, in windows of each size."""
+    """Assert in windows of each size that no number breaks, and that only the events scroll, downwards."""
     for size in (*_SMALLER, DESKTOP):
         page.set_viewport_size(size)
         assert page.locator("html, header, .tile, .content").evaluate_all(_CLIPPED) == [], size
+        assert page.evaluate(_BROKEN_NUMBERS) == [], size

@@ -21,12 +21,12 @@ def fetch_status(session: Session) -> Document:
         CallError: The target did not list its alarms.
     """
 
-    def call(name: str) -> Any:
+    def call(name: str, action: str | None = None) -> Any:
         seconds = CHECK_SECONDS if name == "checks" else READ_SECONDS
-        return session.call("status", STATUS_REQUESTS[name], seconds)
+        return session.call(action, STATUS_REQUESTS[name], seconds)
 
     # Ask for the alarms first, so that an unresponsive server costs only the shortest deadline.
-    responses = {"alarms": call("alarms")}
+    responses = {"alarms": call("alarms", "status")}
     errors = []
     with ThreadPoolExecutor() as pool:
         calls = {name: pool.submit(call, name) for name in STATUS_REQUESTS.keys() - responses.keys()}

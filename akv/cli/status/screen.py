@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from clustercli.render.health import fill, notices
+from clustercli.render.health import fill, memory_tier_texts, notices
 from clustercli.render.max_age import max_age_texts
 from clustercli.render.traffic import (
     Document,
-    backlog_text,
     eviction_text,
     milliseconds_text,
     peer_text,
@@ -59,8 +58,7 @@ def _summary(status: Document, cards: list[Document]) -> Iterator[str]:
     if status["max_age"]:
         yield _row("Max age:", "; ".join(max_age_texts(status["max_age"])))
     if traffic := status["traffic"]:
-        models = ", ".join(traffic["models"])
-        yield _row("Engines:", f"{traffic['engines']} ({models})" if traffic["engines"] else "none connected")
+        yield _row("Engines:", _engines(traffic))
 
 
 def _fill(cards: list[Document]) -> str:
@@ -69,16 +67,14 @@ def _fill(cards: list[Document]) -> str:
 
 
 def _memory_tier(tier: Document | None) -> str:
-    if tier is None:
-        return "unknown"
-    use = f"{format_bytes(tier['used_bytes'])} of {format_bytes(tier['size_bytes'])} used{backlog_text(tier)}"
-    if not tier["gateways_off"]:
-        return use if tier["gateways"] == 1 else f"{use}, on {tier['gateways']} gateways"
-    # Further reasons are listed with --json.
-    reason = tier["off_reasons"][0]
-    if tier["gateways_off"] == tier["gateways"]:
-        return f"off: {reason}"
-    return f"{use}; off on {tier['gateways_off']} of {tier['gateways']} gateways: {reason}"
+    value, details = memory_tier_texts(tier)
+    return f"off: {details}" if value == "off" else details or value
+
+
+def _engines(traffic: Document) -> str:
+    if traffic["engines"]:
+        return f"{traffic['engines']} ({', '.join(traffic['models'])})"
+    return f"none connected; other clients: {traffic['clients']}" if traffic["clients"] else "none connected"
 
 
 def _traffic(traffic: Document) -> Iterator[str]:

@@ -5,6 +5,7 @@ const POLL_MS = 2000;
 const TIMEOUT_MS = 5000;
 const BOX = { width: 116, height: 34, gap: 10, rowPitch: 92, characters: 16 };
 const HISTORY_STEPS = 30;
+const NUMBER = /(\d{1,3}(?:,\d{3}){1,6}(?!\d))/;
 
 function fill(element, attributes, ...children) {
   for (const [name, value] of Object.entries(attributes)) element.setAttribute(name, value);
@@ -21,7 +22,14 @@ function draw(child) {
   if (child.plot) return [plot(child.plot)];
   if (child.graph) return child.graph.edges.length ? [graph(child.graph)] : [];
   if (child.tag) return [fill(document.createElement(child.tag), child.attributes, ...draw(child.children))];
-  return [document.createTextNode(child)];
+  return text(child);
+}
+
+// Long names may break anywhere, but a number must stay on one line.
+function text(content) {
+  const number = (digits) => fill(document.createElement("span"), { class: "number" }, digits);
+  const parts = content.split(NUMBER);
+  return parts.map((part, index) => (index % 2 ? number(part) : document.createTextNode(part)));
 }
 
 // Updates only the nodes that differ, which preserves scroll positions and selected text.
@@ -103,18 +111,25 @@ const show = (id, content) => patch(document.getElementById(id), draw(content));
 
 let answeredAt = Date.now();
 
+// Each run of the dashboard command has a new token in its URL, and refuses the earlier tokens.
+function outageText(response) {
+  const seconds = Math.round((Date.now() - answeredAt) / 1000);
+  return response?.status === 403
+    ? `the dashboard command was restarted: open the new URL that it printed; this page is ${seconds} s old`
+    : `no response from the dashboard command for ${seconds} s; if you restart it, open its new URL`;
+}
+
 async function poll() {
-  const request = fetch("state.json", { signal: AbortSignal.timeout(TIMEOUT_MS) });
-  const page = await request.then((response) => response.json()).catch(() => null);
+  const response = await fetch("state.json", { signal: AbortSignal.timeout(TIMEOUT_MS) }).catch(() => null);
+  const page = await response?.json().catch(() => null);
   setTimeout(poll, POLL_MS);
   document.body.classList.toggle("stale", !page);
-  document.title = page?.title ?? "no response · akv";
+  document.title = page?.title ?? "disconnected · akv";
   if (page) {
     answeredAt = Date.now();
     for (const id of ["name", "connection", "main"]) show(id, page[id]);
   } else {
-    const text = `no response from the dashboard command for ${Math.round((Date.now() - answeredAt) / 1000)} s`;
-    show("connection", { tag: "span", attributes: { class: "badge warn" }, children: text });
+    show("connection", { tag: "span", attributes: { class: "badge warn" }, children: outageText(response) });
   }
 }
 

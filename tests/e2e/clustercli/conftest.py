@@ -1,22 +1,14 @@
 from __future__ import annotations
 
-import shutil
 from collections.abc import Iterator
-from contextlib import closing
 
 import pytest
-from playwright.sync_api import Browser, sync_playwright
+from playwright.sync_api import Browser
 
-from tests.support.prerequisites import require_programs
+from tests.support.dashboard import open_browser
 
 
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Browser]:
-    require_programs("chromium")
-    chromium = shutil.which("chromium")
-    flags = ["--disable-gpu", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"]
-    with (
-        sync_playwright() as playwright,
-        closing(playwright.chromium.launch(executable_path=chromium, args=flags)) as browser,
-    ):
+    with open_browser() as browser:
         yield browser
