@@ -9,7 +9,8 @@ def require_extra(program: str, extra: str, *modules: str) -> None:
     if missing := [module for module in modules if find_spec(module) is None]:
         print(
             f"{program}: the extra akv-server[{extra}] is not installed (no module {missing[0]}); "
-            f"run `pip install 'akv-server[{extra}]'` in akv's environment",
+            f'run `pip install "$(echo dist/akv_server-*.whl)[{extra}]"` in the environment of akv, with the '
+            "wheel from which you installed it",
             file=sys.stderr,
         )
         sys.exit(2)

@@ -107,10 +107,19 @@ def test_missing_extra_is_named(program: str, arguments: str, extra: str, tmp_pa
 def test_description_is_right_on_an_index(folder: Path) -> None:
     project = tomllib.loads((folder / "pyproject.toml").read_text())["project"]
     description = (folder / project["readme"]).read_text()
-    assert f"pip install {project['name']}\n" in description
+    assert f"dist/{project['name'].replace('-', '_')}-*.whl" in description
     targets = re.findall(r"""(?:\]\(|\]: |src=["']|href=["'])(\S+)""", description)
     assert [target for target in targets if not target.startswith("https://")] == []
-    assert not re.search(r"publish|not yet|not\s+this\s+project|\bmake\s|dist/", description)
+    assert not re.search(r"publish|not yet|not\s+this\s+project", description)
+
+
+def test_no_text_installs_akv_from_an_index() -> None:
+    """A package of akv's names on an index is not this project."""
+    command = r"(pip3?|pipx|uv tool) install|uv add|uvx"
+    by_name = rf"""({command})( +[^ `]+)* +['"]?akv([-_](server|client))?([][ '"`=~<>]|$)"""
+    search = ["git", "grep", "-InE", by_name, "--", ":!tests"]
+    result = subprocess.run(search, cwd=REPO_ROOT, capture_output=True, text=True, timeout=60, check=False)
+    assert result.stdout + result.stderr == ""
 
 
 @pytest.mark.programs("ldd")
