@@ -19,7 +19,7 @@ from clustercli.render.max_age import max_age_document
 from clustercli.render.status import UNREACHABLE_UNKNOWN
 from clustercli.render.traffic import Document, backlog_text, peer_text, traffic_warnings
 from controlplane.base.units import format_bytes
-from controlplane.health.assessment import assess
+from controlplane.health.assessment import HEALTHY, assess
 from controlplane.model.alarms import STARTING
 
 STATUS_REQUESTS: dict[str, Message] = {
@@ -52,6 +52,8 @@ def status_document(responses: Mapping[str, Any], errors: Iterable[str]) -> Docu
         "health": health,
         "alarms": list(map(to_document, alarms.alarms)),
         "gateways_unknown": alarms.gateways_unknown,
+        "stale": alarms.stale,
+        "age_seconds": alarms.age_seconds if alarms.HasField("age_seconds") else None,
         "checks": checks,
         "errors": errors,
         "memory_tier": _memory_tier(traffic["gateways"]) if traffic else None,
@@ -162,7 +164,20 @@ def notices(status: Document) -> Iterator[Notice]:
     for peer in status["peers"]:
         if peer["state"] == "connecting":
             yield Notice("note", f"The gateway is connecting to the cards of {peer_text(peer)}.")
+    yield from _card_note(status)
     if status["gateways_unknown"]:
         yield Notice("note", UNREACHABLE_UNKNOWN)
     if status["traffic"]:
         yield from (Notice("note", warning) for warning in status["traffic"]["warnings"])
+
+
+def _card_note(status: Document) -> Iterator[Notice]:
+    """Explain the passing states that degrade the health before an alarm is due, such as `connecting`."""
+    explained = {alarm["subject"] for alarm in status["alarms"]}
+    explained |= {serial for peer in status["peers"] for serial in peer["serials"]}
+    cards = [card for card in status["cards"] if card["state"] != HEALTHY and card["serial"] not in explained]
+    if cards and status["health"] != STARTING:
+        first, *others = cards
+        reason = f" ({first['reason']})" if first["reason"] else ""
+        more = f"; further cards that are not healthy: {len(others)}" if others else ""
+        yield Notice("note", f"The state of card {first['serial']} is {first['state']}{reason}{more}.")

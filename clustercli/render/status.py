@@ -26,7 +26,7 @@ def banner(status: dict[str, Any], alarms_command: str = "clustercli alarms") ->
     ]
     if len(alarms) > MAX_BANNER_ALARMS:
         lines.append(f"and {len(alarms) - MAX_BANNER_ALARMS} more: see {alarms_command}")
-    return lines + _stale_notice(status)
+    return lines + stale_notice(status)
 
 
 def alarms_table(status: dict[str, Any]) -> RenderableType:
@@ -36,10 +36,10 @@ def alarms_table(status: dict[str, Any]) -> RenderableType:
     table = new_table("alarms", ("severity", "alarm", "subject", "details", "fix"))
     for alarm in status["alarms"]:
         table.add_row(alarm["severity"], alarm["name"], alarm["subject"], alarm["text"], alarm["remedy"])
-    return Group(table, *unknown, *_stale_notice(status))
+    return Group(table, *unknown, *stale_notice(status))
 
 
-def _stale_notice(status: dict[str, Any]) -> list[str]:
+def stale_notice(status: dict[str, Any]) -> list[str]:
     return (
         [f"STALE ({age_text(status)}): the cluster's records are not being updated"]
         if status["stale"]

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from clustercli.render.health import fill, memory_tier_texts, notices
 from clustercli.render.max_age import max_age_texts
+from clustercli.render.status import stale_notice
 from clustercli.render.traffic import (
     Document,
     eviction_text,
@@ -38,7 +39,7 @@ def status_text(status: Document) -> str:
         _summary(status, own_cards or status["cards"]),
         _traffic(status["traffic"]) if status["traffic"] else (),
         _sources(status["traffic"]) if status["traffic"] else (),
-        _cards(listed, status["host"]),
+        [*stale_notice(status), *_cards(listed, status["host"])] if listed else (),
         _local_io(status["checks"]) if any(card["serving"] for card in listed) else (),
         [*_peers(status["peers"], status["cards"]), *_network(status["checks"])],
         _attention(status),
@@ -131,9 +132,13 @@ def _cards(cards: list[Document], host: str | None) -> Iterator[str]:
             text += f", evictions: {eviction_text(card)}"
         if card["state"] != HEALTHY:
             text += f", {card['state']}"
+        if card["draining"]:
+            text += ", draining"
         if host and card["host"] not in ("", host):
             text += f", on {card['host']}"
         yield f"Card {card['serial']}: {text}"
+        if card["remote"] and card["reason"] and not card["serving"]:
+            yield f"  {card['reason']}"
         for state in sorted(set(card["drives"].values())):
             paths = (path for path, own in card["drives"].items() if own == state)
             yield f"  {state.replace('-', ' ')}: {', '.join(paths)}"

@@ -40,7 +40,8 @@ def cluster_alarms(snapshot: Snapshot) -> Iterator[Alarm]:
     effect = "keeps its cards, but learns of no change" if status.plan else "has no cards yet"
     text = f"the cluster has not answered for {age}, since {start}, and the gateway {effect}"
     if cluster.error:
-        text += f" ({cluster.error})"
+        # The error of the last etcd member changes with every read, and each change would be logged.
+        text += f" ({cluster.error.partition('; last: ')[0]})"
     yield Alarm("warning", ServerAlarm.CLUSTER_STALE, snapshot.host, text, _STALE_REMEDY)
     for alarm in cluster.outages.values():
         remedy = (

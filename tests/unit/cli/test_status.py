@@ -151,6 +151,12 @@ def test_state_of_a_card(places: list[pb.CardPlace], alarm: str, state: str, ser
     card = document["cards"][-1 if state == "healthy" else 0]
     assert (card["serial"], card["state"], card["serving"]) == ("CARD", state, serving)
     assert document["health"] == "degraded"
+    assert (f"NOTE The state of card CARD is {state}" in status_text(document)) == (not alarm)
+
+
+def test_cards_of_a_cluster_without_a_leader_show_their_age() -> None:
+    _, screen = status(*full_cache(), pb.ListAlarmsResponse(stale=True, age_seconds=75))
+    assert "STALE (75 s old): the cluster's records are not being updated\nCard CARD0" in screen
 
 
 def test_starting_server_is_not_critical() -> None:
