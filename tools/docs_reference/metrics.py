@@ -9,7 +9,9 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from akv.v1 import dataplane_pb2 as pb
 from akv.v1.cache_pb2 import TenantCounts
+from akv.v1.cluster_pb2 import CardPlace, ListCardsResponse, RegisteredCard
 from controlplane.gateway.metrics import STATS_HELP, ClusterStatus, GatewayStatus, render
+from controlplane.health.assessment import assess
 from controlplane.health.card_cli import ListedCard
 from controlplane.health.card_metrics import CardCollector, Reading
 from controlplane.model.alarms import change_alarm
@@ -100,7 +102,8 @@ def _server_metrics() -> str:
         peer_read_bytes={"peer": 0},
         tenant_bytes={full_name("default", "tenant"): 0},
     )
-    return render_metrics(snapshot, [change_alarm("host", "token")], "healthy")
+    listed_cards = ListCardsResponse(cards=[RegisteredCard(places=[CardPlace(in_use=True)])])
+    return render_metrics(snapshot, [change_alarm("host", "token")], *assess([], listed_cards))
 
 
 def _gateway_metrics() -> str:

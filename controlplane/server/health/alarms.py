@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Collection, Iterator
 from dataclasses import replace
 
+from controlplane.base.text import printable
 from controlplane.gateway.reporter import lasting_fault
 from controlplane.health.block_age import overdue_alarms
 from controlplane.health.gateway_alarms import gateway_alarms
@@ -13,6 +15,7 @@ from controlplane.model.alarms import SLOW, Alarm, drive_alarms
 from controlplane.server.health.cluster import cluster_alarms
 from controlplane.server.health.peers import sharing_alarms
 from controlplane.server.health.snapshot import CardState, GatewayState, Snapshot
+from controlplane.server.peers.messages import CardReport
 
 NOT_CACHING = "no card is in service, so nothing is cached"
 LOG_REMEDY = "see the log of akv serve"
@@ -59,6 +62,20 @@ def list_alarms(snapshot: Snapshot) -> list[Alarm]:
         alarms = [alarm for alarm in alarms if alarm not in expected]
         alarms.append(Alarm("warning", ServerAlarm.STARTING, snapshot.host, "the server is starting", "wait"))
     return sorted(alarms)
+
+
+def card_reports(snapshot: Snapshot) -> dict[str, CardReport]:
+    """Return the alarms about each of the server's own cards, by serial, as the peers get them."""
+    reports = {}
+    for card in snapshot.cards:
+        texts: defaultdict[str, list[str]] = defaultdict(list)
+        for alarm in _card_alarms(card):
+            texts[alarm.name].append(alarm.text)
+        reports[card.serial] = CardReport(
+            is_starting=card.problem is not None and card.serial in snapshot.starting,
+            alarms={name: printable("; ".join(parts)) for name, parts in texts.items()},
+        )
+    return reports
 
 
 def _lacks_cards(snapshot: Snapshot) -> bool:

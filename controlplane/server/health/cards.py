@@ -16,6 +16,7 @@ from controlplane.server.components import Server
 from controlplane.server.health.cluster import cluster_alarms
 from controlplane.server.health.peers import peer_state
 from controlplane.server.health.snapshot import CardState, Snapshot
+from controlplane.server.peers.card_health import PeerCardHealth
 
 
 def list_cards(server: Server, snapshot: Snapshot) -> pb.ListCardsResponse:
@@ -40,6 +41,8 @@ def list_cards(server: Server, snapshot: Snapshot) -> pb.ListCardsResponse:
     for remote in snapshot.connections:
         if (serial := remote.serial) not in own:
             place = _remote_place(remote, planned.get(serial), hosts.get(serial), causes.get(serial))
+            if snapshot.sharing is not None:
+                _apply_owners_view(place, snapshot.sharing.health_of(serial))
             response.cards.add(
                 xdp_serial=serial, slot=remote.slot, places=[place], draining=serial in draining
             )
@@ -85,6 +88,21 @@ def _remote_place(
     )
 
 
+def _apply_owners_view(place: pb.CardPlace, card: PeerCardHealth) -> None:
+    """Correct the gateway's view of a peer's card, because a card whose drive has failed stays connected."""
+    if card.state == "sick":
+        place.state = ""
+        place.health_xdp = Health.SICK
+    elif card.state == "starting":
+        place.state = STARTING
+        place.health_xdp = Health.UNKNOWN
+    elif card.state == "unknown" and place.health_xdp == Health.HEALTHY:
+        place.health_xdp = Health.UNKNOWN
+    else:
+        return
+    place.reason = card.reason
+
+
 def _peers(snapshot: Snapshot) -> Iterator[pb.ServerPeer]:
     if snapshot.sharing is None:
         return
@@ -92,6 +110,6 @@ def _peers(snapshot: Snapshot) -> Iterator[pb.ServerPeer]:
         yield pb.ServerPeer(
             address=peer.address,
             host=peer.answer.host if peer.answer else snapshot.sharing.names.get(peer.address, ""),
-            state=peer_state(peer, snapshot.connections),
+            state=peer_state(peer, snapshot.sharing, snapshot.connections),
             serials=[card.serial for card in peer.cards],
         )

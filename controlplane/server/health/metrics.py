@@ -10,6 +10,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 
 from controlplane.gateway.metrics import render
 from controlplane.gateway.tenant_metrics import render_tenant_bytes
+from controlplane.health.assessment import CardHealth
 from controlplane.model.alarms import Alarm
 from controlplane.server.health.snapshot import CardState, Snapshot
 
@@ -22,9 +23,11 @@ _CARD_METRICS: dict[str, tuple[type[GaugeMetricFamily | CounterMetricFamily], st
 }
 
 
-def render_metrics(snapshot: Snapshot, alarms: Sequence[Alarm], health: str) -> str:
+def render_metrics(
+    snapshot: Snapshot, alarms: Sequence[Alarm], health: str, cards: Sequence[CardHealth] = ()
+) -> str:
     """Return the metrics of the server and its gateway. Unknown values are omitted."""
-    own = generate_latest(_Collector(snapshot, alarms, health)).decode()
+    own = generate_latest(_Collector(snapshot, alarms, health, cards)).decode()
     own += render_tenant_bytes(snapshot.tenant_bytes)
     if snapshot.gateway is None or snapshot.gateway.metrics is None:
         return own
@@ -36,6 +39,7 @@ class _Collector:
     snapshot: Snapshot
     alarms: Sequence[Alarm]
     health: str
+    cards: Sequence[CardHealth]
 
     def collect(self) -> Iterator[Metric]:
         health = GaugeMetricFamily("akv_health", "1 for the health that akv status shows.", labels=["state"])
@@ -46,6 +50,8 @@ class _Collector:
             yield from _drive_metrics(self.snapshot)
             yield from self.snapshot.listing.collect()
         yield from _age_metrics(self.snapshot)
+        if remote := [card for card in self.cards if card.remote]:
+            yield _remote_card_metric(remote)
         if self.snapshot.peer_read_bytes:
             yield _peer_metric(self.snapshot.peer_read_bytes)
 
@@ -57,6 +63,17 @@ def _alarm_metric(alarms: Sequence[Alarm]) -> Metric:
     # Prometheus rejects a repeated series, and the alarms about incompatible clients share their subject.
     for labels in sorted({(alarm.name, alarm.severity, alarm.subject) for alarm in alarms}):
         family.add_metric(labels, 1)
+    return family
+
+
+def _remote_card_metric(cards: Sequence[CardHealth]) -> Metric:
+    family = GaugeMetricFamily(
+        "akv_remote_card_state",
+        "1 for the state that akv status shows for a card on another host.",
+        labels=("serial", "host", "state"),
+    )
+    for card in cards:
+        family.add_metric((card.serial, card.host, card.state), 1)
     return family
 
 

@@ -13,7 +13,7 @@ from controlplane.base.supervision import POLL_SECONDS
 from controlplane.health.assessment import assess
 from controlplane.model.alarms import STARTING, Alarm
 from controlplane.server.components import Server
-from controlplane.server.health.alarms import NOT_CACHING, list_alarms
+from controlplane.server.health.alarms import NOT_CACHING, card_reports, list_alarms
 from controlplane.server.health.cards import list_cards
 from controlplane.server.health.metrics import render_metrics
 from controlplane.server.health.observer import observe
@@ -25,12 +25,14 @@ _NUMBER = re.compile(r"(?<!\S)\d[\d.,]*")
 
 
 async def publish_state(server: Server) -> Snapshot:
-    """Observe the server once, and update its HTTP endpoint."""
+    """Observe the server once, and update its HTTP endpoint and its answer to the peers."""
     snapshot = await observe(server)
     not_ready = None if snapshot.is_ready else f"{_unready_cause(snapshot)}; run akv status"
     alarms = list_alarms(snapshot)
-    health, _ = assess(alarms, list_cards(server, snapshot))
-    server.endpoint.publish(render_metrics(snapshot, alarms, health), not_ready)
+    health, cards = assess(alarms, list_cards(server, snapshot))
+    server.endpoint.publish(render_metrics(snapshot, alarms, health, cards), not_ready)
+    if server.discovery:
+        server.discovery.report_health(card_reports(snapshot))
     return snapshot
 
 

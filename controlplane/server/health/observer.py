@@ -60,6 +60,7 @@ async def observe(server: Server) -> Snapshot:
             dict(discovery.names.errors),
             unlisted=discovery.unlisted.hosts(time.monotonic()),
             has_lost_clears=discovery.clears is not None and discovery.clears.lost,
+            cards=discovery.card_health(),
         )
     return Snapshot(
         socket.gethostname(),

@@ -48,18 +48,36 @@ def sharing_alarms(host: str, sharing: SharingState, connections: Sequence[CardS
         remedy = "restart akv serve, which then empties its cards"
         yield Alarm("warning", PeerAlarm.CLEARS_LOST, host, text, remedy)
     for peer in sharing.peers:
-        yield from _peer_alarms(peer, connections)
+        yield from _peer_alarms(peer, sharing, connections)
+        yield from _reported_alarms(peer, sharing, connections)
 
 
-def peer_state(peer: Peer, connections: Sequence[CardStatus]) -> str:
-    """Return `connected`, `connecting`, or the name of the peer's first alarm."""
-    for alarm in _peer_alarms(peer, connections):
+def peer_state(peer: Peer, sharing: SharingState, connections: Sequence[CardStatus]) -> str:
+    """Return `connected`, `connecting`, or the name of the first alarm that limits the use of the peer."""
+    for alarm in _peer_alarms(peer, sharing, connections):
         return alarm.name
+    states = [sharing.health_of(card.serial).state for card in peer.cards]
+    if "sick" in states:
+        return CardAlarm.SICK
     usable = {card.serial for card in connections if card.active}
-    return "connected" if all(card.serial in usable for card in peer.cards) else "connecting"
+    is_connected = "starting" not in states and all(card.serial in usable for card in peer.cards)
+    return "connected" if is_connected else "connecting"
 
 
-def _peer_alarms(peer: Peer, connections: Sequence[CardStatus]) -> Iterator[Alarm]:
+def _reported_alarms(peer: Peer, sharing: SharingState, connections: Sequence[CardStatus]) -> Iterator[Alarm]:
+    """Yield the alarms that follow from the peer's report on its cards. None is critical for this server."""
+    usable = {card.serial for card in connections if card.active}
+    for card in peer.cards:
+        for name, text in sharing.health_of(card.serial).alarms.items():
+            remedy = f"run akv status on {peer.name}"
+            if name != CardAlarm.UNKNOWN:
+                yield Alarm("warning", name, card.serial, text, remedy)
+            elif peer.failure is None and card.serial in usable:  # Otherwise another alarm has the fix.
+                remedy += ", and upgrade akv there if it is older"
+                yield Alarm("warning", name, card.serial, text, remedy)
+
+
+def _peer_alarms(peer: Peer, sharing: SharingState, connections: Sequence[CardStatus]) -> Iterator[Alarm]:
     if failure := peer.failure:
         yield Alarm("warning", failure.alarm, peer.address, failure.text, failure.remedy)
         return
@@ -76,13 +94,14 @@ def _peer_alarms(peer: Peer, connections: Sequence[CardStatus]) -> Iterator[Alar
     if peer.excess_clears:
         text = f"this server has refused {peer.excess_clears} of the peer's clears"
         yield Alarm("warning", PeerAlarm.CLEARS_REFUSED, peer.address, text, _REFUSED_REMEDY)
-    yield from _card_alarms(peer, connections)
+    # The peer's own account of a card that is down explains the gateway's trouble with that card.
+    down = ("sick", "starting")
+    serials = {card.serial for card in peer.cards if sharing.health_of(card.serial).state not in down}
+    yield from _card_alarms(peer, [card for card in connections if card.serial in serials])
 
 
-def _card_alarms(peer: Peer, connections: Sequence[CardStatus]) -> Iterator[Alarm]:
-    serials = {card.serial for card in peer.cards}
-    cards = [card for card in connections if card.serial in serials]
-    host = peer.answer.host if peer.answer else peer.address
+def _card_alarms(peer: Peer, cards: Sequence[CardStatus]) -> Iterator[Alarm]:
+    host = peer.name
     if any(history.is_slow for history in peer.lookups.values()):
         text = (
             f"{host} takes more than {LATE_SECONDS * 1000:g} ms for most lookups, which can also delay this "

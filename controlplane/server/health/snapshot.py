@@ -13,6 +13,7 @@ from controlplane.health.block_age import AgeReport
 from controlplane.health.card_metrics import CardCollector
 from controlplane.model.alarms import NO_MAX_AGE, Alarm
 from controlplane.server.card import DriveState
+from controlplane.server.peers.card_health import PeerCardHealth
 from controlplane.server.peers.table import Peer
 
 
@@ -63,6 +64,7 @@ class SharingState:
         name_errors: The reason for each name whose latest lookup failed.
         unlisted: The host name of each server that uses this server's cards but is not its peer, by address.
         has_lost_clears: The saved clears were damaged while the server was running.
+        cards: The state of each of the peers' cards according to its owner, by serial.
     """
 
     peers: Sequence[Peer]
@@ -70,6 +72,10 @@ class SharingState:
     name_errors: Mapping[str, str] = field(default_factory=dict)
     unlisted: Mapping[str, str] = field(default_factory=dict)
     has_lost_clears: bool = False
+    cards: Mapping[str, PeerCardHealth] = field(default_factory=dict)
+
+    def health_of(self, serial: str) -> PeerCardHealth:
+        return self.cards.get(serial, PeerCardHealth())
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,4 +134,6 @@ class Snapshot:
         if self.gateway is None:
             return any(card.problem is None for card in self.cards)
         sick = {card.serial for card in self.cards if card.problem}
+        if self.sharing is not None:
+            sick |= {serial for serial, card in self.sharing.cards.items() if card.state == "sick"}
         return any(card.active and card.serial not in sick for card in self.gateway.cards)

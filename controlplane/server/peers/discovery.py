@@ -27,6 +27,7 @@ from controlplane.server.card import Card
 from controlplane.server.errors import ServerError
 from controlplane.server.gateway import Gateway
 from controlplane.server.peers.callers import UnlistedCallers
+from controlplane.server.peers.card_health import HealthReport, PeerCardHealth, judge_card
 from controlplane.server.peers.clears import (
     Digests,
     Selection,
@@ -35,7 +36,7 @@ from controlplane.server.peers.clears import (
     with_omitted_clears,
 )
 from controlplane.server.peers.listeners import Listeners
-from controlplane.server.peers.messages import MAX_ADDRESSES, Answer, Failure, Inquiry, PeerCard
+from controlplane.server.peers.messages import MAX_ADDRESSES, Answer, CardReport, Failure, Inquiry, PeerCard
 from controlplane.server.peers.names import POLL_SECONDS, PeerNames
 from controlplane.server.peers.protocol import ask, describe_error, inquiry_handler
 from controlplane.server.peers.secret import PeerSecret
@@ -99,6 +100,8 @@ class Discovery:
         self._addresses = _interface_addresses()
         self._asked: set[str] = set()
         self._digests = Digests()
+        self._own_health = HealthReport({}, time.monotonic())
+        self._peer_health: dict[str, HealthReport] = {}
         try:
             self._answer_at(_OWN_NAME_ADDRESS)
         except ValidationError as error:
@@ -110,6 +113,19 @@ class Discovery:
     async def run(self, gateway: Gateway) -> None:
         """Follow the peers until cancelled."""
         await until_first(self.names.run(), self._poll(gateway))
+
+    def report_health(self, cards: Mapping[str, CardReport]) -> None:
+        """Give the peers this new observation of the server's cards, by serial, when they next ask."""
+        self._own_health = HealthReport(cards, time.monotonic())
+
+    def card_health(self) -> dict[str, PeerCardHealth]:
+        """Return the state of each of the peers' cards according to its owner, by serial."""
+        now = time.monotonic()
+        return {
+            card.serial: judge_card(peer, card.serial, self._peer_health[peer.address], now)
+            for peer in self.peers
+            for card in peer.cards
+        }
 
     def peers_behind(self, name: str, clear: Clear) -> dict[str, bool]:
         """Return the peers that have confirmed neither `clear` of the namespace `name` nor a later clear.
@@ -179,6 +195,7 @@ class Discovery:
         )
         _log_changes(self.peers, peers)
         self.peers = peers
+        self._peer_health = {peer.address: self._peer_health[peer.address] for peer in peers if peer.answer}
         self._asked = set(addresses)
         if self._unsaved_group is not None and any(peer.answer for peer in peers):
             with suppress(OSError):  # The next round tries again.
@@ -209,7 +226,12 @@ class Discovery:
             tenant_clears_digest=digests.tenants,
         )
         outcome = await ask(inquiry, self._secret)
-        return with_omitted_clears(outcome, known, digests) if isinstance(outcome, Answer) else outcome
+        if isinstance(outcome, Failure):
+            return outcome
+        # The health takes effect at once, because a dead peer delays the round's end.
+        observed_at = time.monotonic() - outcome.health_age_seconds
+        self._peer_health[address] = HealthReport(outcome.health, observed_at)
+        return with_omitted_clears(outcome, known, digests)
 
     def _without_self(self, outcomes: Mapping[str, Answer | Failure]) -> dict[str, Answer | Failure]:
         # With --card-address, this server does not answer at its other addresses.
@@ -244,6 +266,8 @@ class Discovery:
             host=socket.gethostname(),
             addresses=self._addresses,
             cards=tuple(cards),
+            health=dict(self._own_health.cards or {}),
+            health_age_seconds=time.monotonic() - self._own_health.observed_at,
             clears_digest=self._digests.namespaces,
             tenant_clears_digest=self._digests.tenants,
         )

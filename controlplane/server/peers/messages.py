@@ -26,11 +26,17 @@ MAX_CLEARS = 32_768
 # Each path costs a queue in every worker of the gateway.
 MAX_SERVER_PATHS = 2 * MAX_CARD_LIMIT
 _MAX_TEXT = 64
+_MAX_REASON = 400
+_MAX_CARD_ALARMS = 16
 _NONCE_DIGITS = 32
 
 
 def _shorten(text: str) -> str:
     return printable(text[:_MAX_TEXT])
+
+
+def _shorten_reason(text: str) -> str:
+    return printable(text[:_MAX_REASON])
 
 
 def _check_path(path: CardPath) -> CardPath:
@@ -50,6 +56,7 @@ def _check_clear(clear: Clear) -> Clear:
 
 # A text is shortened instead of refused, so that an unusual host name does not prevent sharing.
 _Text = Annotated[str, AfterValidator(_shorten)]
+_Reason = Annotated[str, AfterValidator(_shorten_reason)]
 _Path = Annotated[CardPath, AfterValidator(_check_path)]
 _Name = Annotated[str, AfterValidator(check_namespace_name)]
 _Clears = Annotated[dict[_Name, Annotated[Clear, AfterValidator(_check_clear)]], Field(max_length=MAX_CLEARS)]
@@ -82,6 +89,13 @@ class PeerCard(BaseModel, frozen=True):
     paths: Annotated[frozenset[_Path], Field(min_length=1, max_length=MAX_PATHS, fail_fast=True)]
 
 
+class CardReport(BaseModel, frozen=True):
+    """A server's knowledge of one of its cards. `alarms` has the text of each of its alarms, by name."""
+
+    is_starting: bool = False
+    alarms: Annotated[dict[_Text, _Reason], Field(max_length=_MAX_CARD_ALARMS)] = {}
+
+
 class Versioned(BaseModel, frozen=True):
     """The part of an answer that every release can read."""
 
@@ -97,6 +111,9 @@ class Answer(Versioned, frozen=True, allow_inf_nan=False):
         host: The machine's name, for display.
         addresses: The IP addresses of the machine's interfaces, at not all of which the server may listen.
         cards: All of the server's cards. Each gateway finds out by itself whether a card works.
+        health: The server's latest observation of each card, by serial. Empty before the first observation,
+            and None from a release that reports no health.
+        health_age_seconds: The time since that observation.
         lists_caller: False if the caller is missing from the server's `--peers`.
         clears_digest: A hash of the server's clears of namespaces.
         tenant_clears_digest: The same for tenants, or None from a release without tenants.
@@ -109,6 +126,8 @@ class Answer(Versioned, frozen=True, allow_inf_nan=False):
     host: _Text
     addresses: Annotated[frozenset[_Text], Field(max_length=MAX_ADDRESSES, fail_fast=True)] = frozenset()
     cards: Annotated[tuple[PeerCard, ...], Field(max_length=MAX_CARD_LIMIT, fail_fast=True)]
+    health: Annotated[dict[_Text, CardReport], Field(max_length=MAX_CARD_LIMIT)] | None = None
+    health_age_seconds: Annotated[float, Field(ge=0, le=1e9)] = 0
     lists_caller: bool = True
     clears_digest: _Text
     tenant_clears_digest: _Text | None = None

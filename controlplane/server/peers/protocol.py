@@ -3,7 +3,8 @@
 The request has a random nonce and the address to which it was sent, and is signed with HMAC-SHA-256. A server
 answers only if the connection arrived at that address, and the answer's signature covers the request's. A
 host without the secret can therefore neither replay an answer nor relay the exchange to a real peer. An
-eavesdropper sees host names, addresses, serials and the names of cleared namespaces and tenants.
+eavesdropper sees host names, addresses, serials, the cards' alarms and the names of cleared namespaces and
+tenants.
 """
 
 from __future__ import annotations

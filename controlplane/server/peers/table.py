@@ -41,6 +41,11 @@ class Peer:
     without_slot: tuple[str, ...] = ()
 
     @property
+    def name(self) -> str:
+        """The peer's host name, or its address if it has not answered."""
+        return (self.answer and self.answer.host) or self.address
+
+    @property
     def offered(self) -> Collection[PeerCard]:
         """The cards of `answer`, with one card per serial."""
         return {card.serial: card for card in self.answer.cards}.values() if self.answer else ()

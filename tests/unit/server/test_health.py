@@ -134,7 +134,7 @@ def test_a_peer_has_one_alarm_for_each_cause(peer: Peer, fault: str, expected: l
     cards = [CardStatus(serial="A", active=True), CardStatus(serial="P", active=is_active, fault=fault)]
     state = replace(snapshot([SERVING], GatewayState(cards=cards)), sharing=SharingState([peer]))
     assert [alarm.name for alarm in list_alarms(state)] == expected
-    assert [peer_state(peer, cards)] == (expected or ["connected"])
+    assert [peer_state(peer, SharingState([peer]), cards)] == (expected or ["connected"])
     assert state.is_ready
 
 
