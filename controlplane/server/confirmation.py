@@ -8,13 +8,11 @@ import os
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from pathlib import Path
 
 from controlplane.base.units import format_bytes
-from controlplane.server.drives.access import BLOCK_DEVICES
-from controlplane.server.drives.inspection import Contents, Usage, count_blocks, inspect_drive
-from controlplane.server.drives.losses import Inventory, Loss
-from controlplane.server.drives.plan import Drive
+from controlplane.server.drives.inspection import Usage, count_blocks
+from controlplane.server.drives.inventory import take_inventory as take_inventory  # noqa: PLC0414
+from controlplane.server.drives.losses import Loss
 from controlplane.server.errors import ServerError
 
 
@@ -72,27 +70,6 @@ def unconfirmed_change(losses: Sequence[Loss], request: Iterable[object]) -> tup
     cards = ((loss.card.label.serial, loss.card.label.format_number, loss.reason) for loss, _ in counted)
     text = ", and ".join(_describe(loss, usage) for loss, usage in counted)
     return Change(text, token_of([*cards, *request])), [loss for loss, _ in counted]
-
-
-async def take_inventory(drives: Sequence[Drive], unused: Iterable[Path]) -> Inventory:
-    """Inspect the drives and the `unused` paths. A device is also found if its name has changed."""
-    found = await _inspect_all({*unused, *(drive.path for drive in drives)})
-    missing = {drive.id for drive in drives if drive.is_device} - {contents.id for contents in found.values()}
-    if missing:
-        devices = await _inspect_all(Path("/dev", device.name) for device in BLOCK_DEVICES.iterdir())
-        # A member of a RAID array, which is in use, can expose the label of the whole array.
-        found |= {
-            path: device for path, device in devices.items() if device.id in missing and not device.in_use
-        }
-    return found
-
-
-async def _inspect_all(paths: Iterable[Path]) -> dict[Path, Contents]:
-    ordered = sorted(paths)
-    reports = await asyncio.gather(*map(inspect_drive, ordered), return_exceptions=True)
-    return {
-        path: report for path, report in zip(ordered, reports, strict=True) if isinstance(report, Contents)
-    }
 
 
 async def _usage(loss: Loss) -> Usage | None:

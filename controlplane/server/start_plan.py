@@ -15,13 +15,8 @@ from controlplane.base.logging import get_logger
 from controlplane.base.trusted_paths import resolve_trusted
 from controlplane.server.account import as_owner
 from controlplane.server.components import CardAddress, ServerOptions
-from controlplane.server.confirmation import (
-    Change,
-    UnconfirmedChangeError,
-    take_inventory,
-    token_of,
-    unconfirmed_change,
-)
+from controlplane.server.confirmation import Change, UnconfirmedChangeError, token_of, unconfirmed_change
+from controlplane.server.drives.inventory import take_inventory
 from controlplane.server.drives.listing import choose_cards, remove_empty_default_file
 from controlplane.server.drives.losses import (
     Cause,
@@ -153,6 +148,8 @@ class StartPlanner:
     def _plan_as_requested(self) -> StartPlan:
         state = self.options.paths.state
         if not self.options.mode.runs_cards:
+            if self.request.capacity or self.request.width:
+                log.warning("--capacity and --drives-per-card have no effect on the cards of other servers")
             saved = load_drives(state)
             review = self._review(saved, replace(saved, cards=[]), self._conditions)
             _raise_if_refused(review)

@@ -144,8 +144,13 @@ def _compare_with_server(paths: ServerPaths, space: CacheSpace) -> None:
             f"--drive differs from the drives of the server in {paths.runtime}, which uses "
             f"{_drive_names(cards)}; omit --drive, stop that server or its engines, or pass another --dir"
         )
-    if space.capacity and any(card.drive_capacity != space.capacity for card in cards):
-        print("akv: warning: the running server keeps its size, so --capacity has no effect", file=sys.stderr)
+    other = next((card for card in cards if card.drive_capacity != space.capacity), None)
+    if space.capacity and other:
+        print(
+            f"akv: warning: the running server keeps its size of {format_bytes(other.drive_capacity)} per "
+            "drive; to apply --capacity, stop that server or its engines, and start it with the option",
+            file=sys.stderr,
+        )
 
 
 def _drive_names(cards: Sequence[CardSpec]) -> str:

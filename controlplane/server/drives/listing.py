@@ -36,6 +36,7 @@ from controlplane.server.drives.files import (
     require_private_volume,
 )
 from controlplane.server.drives.inspection import Contents
+from controlplane.server.drives.inventory import take_inventory
 from controlplane.server.drives.plan import CARD_FILE, CardSpec, Drive, Label, plan_cards
 from controlplane.server.drives.saved import (
     DriveList,
@@ -109,6 +110,9 @@ def choose_cards(  # noqa: PLR0913
     finder = _NamedDrives(saved.cards, trial, user, trust_volume)
     if named or all(map(is_default_file, drives)):
         drives, labels = asyncio.run(finder.find(named or [trial], capacity))
+    elif capacity and any(drive.capacity < capacity for drive in drives):
+        is_trusted = trust_volume or any(drive.trusted for drive in drives)
+        drives = asyncio.run(_NamedDrives(saved.cards, trial, user, is_trusted).resize(drives, capacity))
     if trust_volume:
         drives = [replace(drive, trusted=not drive.is_device) for drive in drives]
     if capacity:
@@ -166,7 +170,7 @@ def _serials(seed: str) -> Iterator[str]:
 
 def _log_changes(previous: Sequence[CardSpec], cards: Sequence[CardSpec], capacity: int | None) -> None:
     if capacity and any(card.drive_capacity < capacity for card in cards):
-        log.warning("A card keeps its size, because cards grow only if all drives are named and work")
+        log.warning("A card keeps its size, because --capacity grows the cards only while all drives work")
     listed = [drive for card in cards for drive in card.drives]
     for file in (drive for card in previous for drive in card.drives if not drive.is_device):
         is_unused = all(file.id != drive.id and file.path != drive.path for drive in listed)
@@ -259,6 +263,16 @@ class _NamedDrives:
             if contents.serial is not None:
                 labels[drives[path].id] = Label(contents.serial, contents.format_number, contents.width)
         return [drives[path] for path in paths], labels
+
+    async def resize(self, drives: Sequence[Drive], capacity: int) -> list[Drive]:
+        """Return the saved drives with the sizes that they would get if they were named. Changes nothing."""
+        # A saved name may now belong to another device, so only the label identifies a device.
+        current = {contents.id: path for path, contents in (await take_inventory(drives, [])).items()}
+        if any(drive.is_device and drive.id not in current for drive in drives):
+            return list(drives)
+        paths = [current[drive.id] if drive.is_device else drive.path for drive in drives]
+        resized, _ = await self.find(paths, capacity)
+        return [replace(old, capacity=new.capacity) for old, new in zip(drives, resized, strict=True)]
 
     def _resolve(self, named: Path) -> Path:
         """Return the path to save for a drive: a device's path as given, or a file's real path."""

@@ -64,6 +64,28 @@ def test_former_card_with_other_data_is_refused(
     assert device.read_bytes() == before
 
 
+def test_remembered_device_grows_under_a_new_name_but_only_into_blank_space(
+    device: Path, tmp_path: Path
+) -> None:
+    link = tmp_path / "link"
+    link.symlink_to(device)
+    [card] = choose_cards([link], SIZE // 2, tmp_path)
+    start_cards([card], tmp_path)
+    with loop_device(sparse_file(tmp_path / "other", SIZE // 2)) as other:
+        link.unlink()
+        link.symlink_to(other)
+        with pytest.raises(ServerError, match="has space for 32 MiB"):
+            choose_cards([], 2 * SIZE, tmp_path)
+        write_at(device, SIZE * 3 // 4, b"x")
+        with pytest.raises(ServerError, match=f"at byte {SIZE * 3 // 4}"):
+            choose_cards([], SIZE, tmp_path)
+
+        write_at(device, SIZE * 3 // 4, b"\0")
+        [grown] = choose_cards([], SIZE, tmp_path)
+        assert (grown.serial, grown.drive_ids, grown.capacity) == (card.serial, card.drive_ids, SIZE)
+        assert not any(other.read_bytes())
+
+
 def test_data_behind_a_zeroed_head_is_refused(device: Path, tmp_path: Path) -> None:
     write_at(device, SIZE // 3, b"x")
     with pytest.raises(ServerError, match=f"at byte {SIZE // 3}"):

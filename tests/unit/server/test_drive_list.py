@@ -49,15 +49,27 @@ def test_drive_keeps_its_card_under_another_name_and_is_remembered(tmp_path: Pat
         choose_cards([moved, Path(shutil.copy(moved, tmp_path / "copy"))], None, tmp_path)
 
 
-def test_card_grows_only_if_its_drives_have_space(tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_named", [True, False])
+def test_card_grows_only_if_its_drives_have_space(tmp_path: Path, is_named: bool) -> None:
     paths = files(tmp_path, "ab")
     [small] = choose_cards(paths, MIN_CAPACITY, tmp_path)
+    paths = paths if is_named else []
     with pytest.raises(ServerError, match="lower --capacity"):
         choose_cards(paths, 1 << 60, tmp_path)
 
     [grown] = choose_cards(paths, 2 * MIN_CAPACITY, tmp_path)
     assert (grown.serial, grown.capacity) == (small.serial, 4 * MIN_CAPACITY)
     assert choose_cards([], None, tmp_path) == [grown]
+
+
+def test_remembered_card_keeps_its_size_while_a_drive_is_missing(tmp_path: Path) -> None:
+    first, _ = directories = folders(tmp_path, "ab")
+    paths = [drive_file(directory / "drive") for directory in directories]
+    [card] = choose_cards(paths, MIN_CAPACITY, tmp_path)
+    first.rename(tmp_path / "late")
+    with capture_logs() as events:
+        assert choose_cards([], 2 * MIN_CAPACITY, tmp_path) == [card]
+    assert "keeps its size" in events[-1]["event"]
 
 
 def test_deleted_default_card_is_created_again(tmp_path: Path) -> None:

@@ -107,8 +107,8 @@ def test_volume_that_keeps_no_file_private_must_be_trusted(
 
     monkeypatch.setenv(TRUST_VARIABLE, "1")
     assert run_akv(*command) == 0
-    [card] = choose_cards([], None, state)
-    assert found_paths(card) == [volume / CARD_FILE]
+    [card] = choose_cards([], 2 * MIN_CAPACITY, state)
+    assert (found_paths(card), card.capacity) == ([volume / CARD_FILE], 2 * MIN_CAPACITY)
     with pytest.raises(UntrustedPathError, match=TRUST_VARIABLE):
         choose_cards([volume], None, state)
 
