@@ -66,6 +66,7 @@ def test_every_container_has_a_memory_limit(example: str) -> None:
         ("requests.memory=1e9", "memory", ("1e9", "1e9")),
         ("requests.memory=500000000", "memory", (500000000, 500000000)),
         ("limits.memory=120M", "memory", ("120M", "120M")),
+        ("limits.memory=1Gi", "memory", ("128Mi", "1Gi")),
         ("limits.cpu=20m", "cpu", ("20m", "20m")),
         ("limits.cpu=1", "cpu", ("50m", 1)),
     ],
@@ -125,6 +126,31 @@ def test_memory_tier_raises_only_the_gateways_limit(setting: str, expected: tupl
         (3328 - 128) << 20 if "akv-dataplane" in found else None
     )
     assert int(found["cards"]["resources"]["limits"]["memory"].removesuffix("Mi")) < 64 << 10
+
+
+@pytest.mark.parametrize(
+    ("name", "section", "mode", "needed"),
+    [
+        ("akv-dataplane", "gateway.dataplane", "sidecar", "3328Mi"),
+        ("akv", "server", "daemonset", "2048Mi"),
+        ("cards", "storage.card", "sidecar", "2176Mi"),
+    ],
+)
+def test_request_leaves_the_tier_out_of_the_users_limit(
+    name: str, section: str, mode: str, needed: str
+) -> None:
+    def request(*settings: str) -> Any:
+        limit = f"{section}.resources.limits.memory=512Gi"
+        resources = container(name, f"gateway.mode={mode}", limit, *settings)["resources"]
+        assert resources["limits"]["memory"] == "512Gi"
+        return resources["requests"]["memory"]
+
+    cpu_limit = f"{section}.resources.limits.cpu=1"
+    assert request() == needed
+    assert request(cpu_limit) == ("512Gi" if name == "cards" else needed)
+    assert request(f"{section}.resources.requests.memory=512Gi") == "512Gi"
+    # Without a tier, limits for both resources still give the Guaranteed QoS class.
+    assert request(cpu_limit, "gateway.config.memory_tier_size=off") == "512Gi"
 
 
 @pytest.mark.parametrize(("drives", "gibibytes"), [(1, 1), (1, 14_400), (8, 7_000)])

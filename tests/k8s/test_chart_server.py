@@ -147,6 +147,23 @@ def test_memory_limit_lets_small_blocks_fill_the_drives(
     assert budget.index_memory // INDEX_BYTES_PER_KEY * (256 << 10) >= drives * gibibytes << 30
 
 
+@pytest.mark.parametrize(
+    ("setting", "gibibytes"),
+    [
+        ("server.capacityGiB=0", 4096),
+        ("server.capacityGiB=100", 100),
+        ("server.extraArgs={--capacity=100G}", 100),
+        ("server.extraArgs={--capacity,1.5TiB,--dwpd=3}", 1536),
+        ("server.extraArgs={--capacity,107374182400,--trust-volume}", 100),
+        ("server.capacityGiB=100,server.extraArgs={--capacity=30t}", 30720),
+    ],
+)
+def test_memory_without_a_tier_follows_the_capacity(setting: str, gibibytes: int) -> None:
+    [container] = server_pod(DIRECTORY, setting, "gateway.config.memory_tier_size=off")["containers"]
+    assert container["resources"]["requests"]["memory"] == f"{2048 + gibibytes // 4}Mi"
+    assert container["resources"]["limits"]["memory"] == f"{8192 + gibibytes * 1024 // 300}Mi"
+
+
 def test_changes_to_the_servers_leave_the_engines_running() -> None:
     before = render(None, DIRECTORY, ENGINE)
     for setting in ("server.image.tag=next", "server.share=true", "gateway.config.log_level=debug"):

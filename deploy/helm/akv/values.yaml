@@ -38,7 +38,7 @@ server:
   # An init container mounts their common directory as root, so keep them below one directory such as /mnt/disks.
   drives: []
   # Space to use on each drive. 0 uses a whole device or up to half of a directory's free space, and never the
-  # system disk.
+  # system disk. The memory request and limit follow this value, and assume 4 TiB per drive for 0.
   capacityGiB: 0
   # Lets every node restore the blocks on the other nodes' drives. Also see gateway.config.placement.
   share: false

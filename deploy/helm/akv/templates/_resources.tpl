@@ -13,14 +13,17 @@
 {{/*
 Takes (list RESOURCES REQUEST_MIB LIMIT_MIB), and fills in the memory request and limit if RESOURCES omits them.
 If the request exceeds the default limit, the limit is raised. If it exceeds an explicit limit, the request is
-lowered.
+lowered. The request is always written, because Kubernetes would copy the limit into an absent request.
+
+A container with limits for both CPU and memory requests its whole memory limit, which the Guaranteed QoS class
+requires.
 */}}
 {{- define "akv.resources" -}}
 {{- $resources := deepCopy (first . | default dict) }}
 {{- $requests := $resources.requests | default dict }}
 {{- $limits := $resources.limits | default dict }}
 {{- if not $requests.memory }}
-{{- $_ := set $requests "memory" ($limits.memory | default (printf "%dMi" (index . 1))) }}
+{{- $_ := set $requests "memory" (and $limits.cpu $limits.memory | default (printf "%dMi" (index . 1))) }}
 {{- end }}
 {{- if not $limits.memory }}
 {{- $requestIsLarger := gt (include "akv.quantity" $requests.memory | float64) (mulf (last .) 1048576) }}
@@ -73,19 +76,23 @@ Takes (list ROOT AUTO). Returns the MiB for the dataplane's queues on 64 paths, 
 {{- end }}
 
 {{/*
-Takes (list ROOT LIMIT_MIB), and returns the default memory limit in MiB with room for the memory tier. The request
-omits the tier, whose pages the kernel can take back. For `auto`, the limit exceeds the memory of a node.
+Takes (list ROOT RESOURCES REQUEST_MIB LIMIT_MIB), and works like akv.resources for a container with a gateway. The
+default limit gets room for the memory tier, and for `auto` exceeds the memory of a node. The default request omits
+the tier under any limit, because the kernel can take the tier's pages back.
 */}}
-{{- define "akv.limitWithTierMiB" -}}
-{{- $config := (first .).Values.gateway.config }}
-{{- $size := dig "memory_tier_size" "auto" $config }}
+{{- define "akv.resourcesWithTier" -}}
+{{- $resources := deepCopy (index . 1 | default dict) }}
+{{- $limitMiB := last . }}
+{{- $size := dig "memory_tier_size" "auto" (first .).Values.gateway.config }}
+{{- if not (has (toString $size) (list "off" "false" "0")) }}
+{{- $resources = merge $resources (dict "requests" (dict "memory" (printf "%dMi" (index . 2)))) }}
 {{- if eq (toString $size) "auto" }}
-{{- max (last .) 4194304 }}
-{{- else if has (toString $size) (list "off" "false") }}
-{{- last . }}
+{{- $limitMiB = max $limitMiB 4194304 }}
 {{- else }}
-{{- add (last .) (divf $size 1048576 | ceil) }}
+{{- $limitMiB = add $limitMiB (divf $size 1048576 | ceil) }}
 {{- end }}
+{{- end }}
+{{- include "akv.resources" (list $resources (index . 2) $limitMiB) }}
 {{- end }}
 
 {{/* The MiB that the dataplane's container needs without the memory tier. */}}
@@ -100,15 +107,16 @@ omits the tier, whose pages the kernel can take back. For `auto`, the limit exce
 {{- define "akv.dataplane.resources" -}}
 {{- $resources := .Values.gateway.dataplane.resources | default dict }}
 {{- $neededMiB := include "akv.dataplane.neededMiB" . | int64 }}
-{{- $limitMiB := include "akv.limitWithTierMiB" (list . $neededMiB) | int64 }}
 {{- /*
 A pod with CPU limits may rely on the Guaranteed QoS class for exclusive cores. A memory limit above the request
 would end that class, so such a pod gets a higher limit only if the user has chosen the tier's size.
 */}}
-{{- if and ($resources.limits).cpu (not (hasKey .Values.gateway.config "memory_tier_size")) }}
-{{- $limitMiB = $neededMiB }}
+{{- $limits := $resources.limits | default dict }}
+{{- if and $limits.cpu (not $limits.memory) (not (hasKey .Values.gateway.config "memory_tier_size")) }}
+{{- include "akv.resources" (list $resources $neededMiB $neededMiB) }}
+{{- else }}
+{{- include "akv.resourcesWithTier" (list . $resources $neededMiB $neededMiB) }}
 {{- end }}
-{{- include "akv.resources" (list $resources $neededMiB $limitMiB) }}
 {{- end }}
 
 {{/*
@@ -123,6 +131,21 @@ the dataplane must not use.
 {{- end }}
 
 {{/*
+Takes (list EXTRA_ARGS GIB), and returns the GiB that `akv serve` uses of each drive. A --capacity in EXTRA_ARGS comes
+later on the command line, and so overrides GIB. Decimal units count as binary ones.
+*/}}
+{{- define "akv.serve.driveGiB" -}}
+{{- $words := include "akv.words" (first .) | fromJsonArray | join " " | upper }}
+{{- with regexFindAll "--CAPACITY[= ][0-9.]+ ?[KMGTP]?" $words -1 }}
+{{- $units := dict "" 1 "K" 1024 "M" 1048576 "G" 1073741824 "T" 1099511627776 "P" 1125899906842624 }}
+{{- $bytes := mulf (regexFind "[0-9.]+" (last .)) (get $units (regexFind "[KMGTP]$" (last .))) }}
+{{- divf $bytes 1073741824 | ceil | int64 }}
+{{- else }}
+{{- last . | int64 }}
+{{- end }}
+{{- end }}
+
+{{/*
 The resources of `akv serve`, which divides the memory limit among its processes. Takes (list ROOT RESOURCES
 DRIVES_GIB GATEWAY_MIB), where GATEWAY_MIB is 0 without a gateway. The request can index drives that are full of 1 MiB
 blocks, and the limit 256 KiB blocks.
@@ -132,7 +155,8 @@ blocks, and the limit 256 KiB blocks.
 {{- $requestMiB := add 2048 (div $capacityMiB 4096) }}
 {{- $limitMiB := add 2048 (last .) (div $capacityMiB 300) }}
 {{- if last . }}
-{{- $limitMiB = include "akv.limitWithTierMiB" (list (first .) $limitMiB) | int64 }}
-{{- end }}
+{{- include "akv.resourcesWithTier" (list (first .) (index . 1) $requestMiB $limitMiB) }}
+{{- else }}
 {{- include "akv.resources" (list (index . 1) $requestMiB $limitMiB) }}
+{{- end }}
 {{- end }}

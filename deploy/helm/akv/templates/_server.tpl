@@ -31,7 +31,8 @@ usable, so the pod has to wait in any case. Devices count too, because they stay
 
 {{- define "akv.server.resources" -}}
 {{- $server := .Values.server }}
-{{- $capacityGiB := mul (len ($server.drives | default list)) ($server.capacityGiB | default 4096) }}
+{{- $driveGiB := include "akv.serve.driveGiB" (list $server.extraArgs ($server.capacityGiB | default 4096)) }}
+{{- $capacityGiB := mul (len ($server.drives | default list)) $driveGiB }}
 {{- /* The gateway gets about a third of the spare memory. Its queues to 64 peers need up to 768 MiB. */}}
 {{- $gatewayMiB := mul 3 (div .Values.gateway.config.shared_memory_size 1048576) }}
 {{- if $server.share }}

@@ -249,7 +249,8 @@ lifecycle:
     timeoutSeconds: 5
     failureThreshold: 18
     terminationGracePeriodSeconds: 30
-  {{- $capacityGiB := mul $storage.drivesPerHost $storage.capacityGiB }}
+  {{- $driveGiB := include "akv.serve.driveGiB" (list $storage.card.extraArgs $storage.capacityGiB) }}
+  {{- $capacityGiB := mul $storage.drivesPerHost $driveGiB }}
   {{- $resources := include "akv.serve.resources" (list $ $storage.card.resources $capacityGiB 0) | fromYaml }}
   {{- if and $rdma .Values.rdma.resource }}
   {{- $_ := merge $resources.limits (dict .Values.rdma.resource 1) }}
