@@ -8,20 +8,25 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import Annotated, NamedTuple, Self, TypeVar
 
-from pydantic import BaseModel, Field, NonNegativeInt, ValidationError, field_validator, model_validator
+from pydantic import AfterValidator, BaseModel, Field, ValidationError, field_validator, model_validator
 
 BLOCK_TOKENS = 512
 CONVERSATION_BLOCK_TOKENS = 64
 MAX_PROMPT_TOKENS = 1 << 24
-LOCAL_IDS = 1 << 32
+# Ids are 64-bit hashes, signed or unsigned. Each conversation gets its own interval of this length.
+LOCAL_IDS = 1 << 65
 MAX_LINE_BYTES = 64 << 20
 # The years 2020 to 2033. Read as milliseconds, such times would make the traffic 1,000 times as fast.
 _UNIX_SECONDS = (1.6e9, 2e9)
+# The upper bound admits Unix time, but refuses Unix time in a smaller unit than the format's.
+_MIN_SECONDS = 1e-12
+_MAX_SECONDS = 1e10
 
 _Model = TypeVar("_Model", bound=BaseModel)
-_Time = Annotated[float, Field(ge=0, allow_inf_nan=False)]
 _PromptTokens = Annotated[int, Field(gt=0, le=MAX_PROMPT_TOKENS)]
-_LocalId = Annotated[int, Field(ge=0, lt=LOCAL_IDS)]
+_OutputTokens = Annotated[int, Field(ge=0, le=MAX_PROMPT_TOKENS)]
+_BlockId = Annotated[int, Field(ge=-(1 << 63), lt=1 << 64)]
+_RangeEnd = Annotated[int, Field(gt=-(1 << 63), le=1 << 64)]
 
 
 class TraceError(ValueError):
@@ -29,8 +34,21 @@ class TraceError(ValueError):
 
 
 def block_key(block_id: int) -> bytes:
-    """Return the 32-byte cache key of a block."""
-    return blake2b(block_id.to_bytes(8, "little"), digest_size=32).digest()
+    """Return the 32-byte cache key of a block. The ids -1 and 2^64 - 1 have different keys."""
+    is_unsigned_64 = 0 <= block_id < 1 << 64
+    encoded = block_id.to_bytes(8 if is_unsigned_64 else 16, "little", signed=not is_unsigned_64)
+    return blake2b(encoded, digest_size=32).digest()
+
+
+def _check_time(unit: str, per_second: int, time: float) -> float:
+    if time != 0 and not _MIN_SECONDS <= time / per_second < _MAX_SECONDS:
+        raise ValueError(f"{time:g} is not a plausible time; write the arrival time in {unit}")
+    return time
+
+
+_Time = Annotated[float, Field(ge=0, allow_inf_nan=False)]
+_Seconds = Annotated[_Time, AfterValidator(partial(_check_time, "seconds", 1))]
+_Milliseconds = Annotated[_Time, AfterValidator(partial(_check_time, "milliseconds", 1000))]
 
 
 class TraceRow(BaseModel, strict=True, frozen=True):
@@ -43,10 +61,10 @@ class TraceRow(BaseModel, strict=True, frozen=True):
         hash_ids: One id per block, which identifies the block and its prefix. The last block may be partial.
     """
 
-    timestamp: _Time
+    timestamp: _Milliseconds
     input_length: _PromptTokens
-    output_length: NonNegativeInt
-    hash_ids: tuple[Annotated[int, Field(ge=0, lt=1 << 64)], ...] = Field(min_length=1)
+    output_length: _OutputTokens
+    hash_ids: tuple[_BlockId, ...] = Field(min_length=1, fail_fast=True)
 
     @property
     def keys(self) -> list[bytes]:
@@ -79,10 +97,10 @@ class Turn(BaseModel, strict=True, frozen=True):
         hash_ranges: The ids of the prompt's blocks in order, as half-open ranges.
     """
 
-    t: _Time
+    t: _Seconds
     input_length: _PromptTokens
-    output_length: NonNegativeInt = 0
-    hash_ranges: tuple[tuple[_LocalId, _LocalId], ...] = Field(min_length=1)
+    output_length: _OutputTokens = 0
+    hash_ranges: tuple[tuple[_BlockId, _RangeEnd], ...] = Field(min_length=1, fail_fast=True)
 
     @model_validator(mode="after")
     def _check_ranges(self) -> Self:
@@ -96,7 +114,7 @@ class Turn(BaseModel, strict=True, frozen=True):
 class Conversation(BaseModel, strict=True, frozen=True):
     """The requests of one conversation. Block ids are local to the conversation."""
 
-    requests: tuple[Turn, ...] = Field(min_length=1)
+    requests: tuple[Turn, ...] = Field(min_length=1, fail_fast=True)
 
 
 def _check_blocks(field: str, count: int, tokens: int, block_tokens: int) -> None:
@@ -127,8 +145,9 @@ def read_lines(path: Path) -> Iterator[Line]:
     """
     if path.is_dir():
         path /= "conversations.jsonl"
-    with path.open("rb") as file:
-        for number, content in enumerate(iter(partial(file.readline, MAX_LINE_BYTES + 1), b""), start=1):
+    # Latin-1 keeps every byte. Each line is then decoded alone, so that an error names the right line.
+    with path.open(encoding="latin-1") as file:
+        for number, content in enumerate(iter(partial(file.readline, MAX_LINE_BYTES + 1), ""), start=1):
             location = f"{path}:{number}"
             if len(content) > MAX_LINE_BYTES:
                 raise TraceError(
@@ -136,7 +155,7 @@ def read_lines(path: Path) -> Iterator[Line]:
                     "per line"
                 )
             try:
-                text = content.decode("utf-8-sig")
+                text = content.encode("latin-1").decode("utf-8-sig")
             except UnicodeDecodeError:
                 raise TraceError(
                     f"{location}: the file is not UTF-8 text; decompress it, or save it as UTF-8"
@@ -154,7 +173,9 @@ def parse_lines(lines: Iterable[Line], model: type[_Model]) -> Iterator[_Model]:
             first = error.errors()[0]
             field = ".".join(map(str, first["loc"])) + ": " if first["loc"] else ""
             fix = "; write one JSON object per line" if first["type"] == "json_invalid" else ""
-            raise TraceError(f"{location}: {field}{first['msg']}{fix}") from error
+            # The parser sees a single line, so its own line number is always 1.
+            cause = first["msg"].replace(" at line 1 column ", " at column ").removeprefix("Value error, ")
+            raise TraceError(f"{location}: {field}{cause}{fix}") from error
 
 
 def read_conversations(path: Path) -> Iterator[Conversation]:

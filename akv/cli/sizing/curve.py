@@ -49,9 +49,10 @@ def compute_curve(
         capacities: The cache sizes, in chunks.
     """
     chains = LruStack()
+    branch_numbers: dict[int, int] = {}
     caches = [_Cache(layout, capacity, chains) for capacity in capacities]
     for number, request in enumerate(requests, start=1):
-        prompt = _Prompt(request, trace_block_tokens, layout)
+        prompt = _Prompt(request, trace_block_tokens, layout, branch_numbers)
         runs = _stored_prefix(prompt, chains)
         for cache in caches:
             cache.serve(prompt, runs, number)
@@ -61,9 +62,15 @@ def compute_curve(
 
 
 class _Prompt:
-    """The addresses of a prompt's whole blocks, in the engine's block size."""
+    """The addresses of a prompt's whole blocks, in the engine's block size.
 
-    def __init__(self, request: Request, trace_block_tokens: int, layout: Layout) -> None:
+    Adds the prompt's new branches to `branch_numbers`. Branches are numbered in order of appearance, because
+    ids may be negative or random, and `LruStack` is fast only if new addresses come last.
+    """
+
+    def __init__(
+        self, request: Request, trace_block_tokens: int, layout: Layout, branch_numbers: dict[int, int]
+    ) -> None:
         self._layout = layout
         self.tokens = request.tokens
         self._branches: list[tuple[int, int, int]] = []
@@ -71,7 +78,7 @@ class _Prompt:
         for ids in request.ranges:
             # Within a range of consecutive ids, id minus position is constant. A block id has the same
             # position in every prompt, so this difference identifies the branch of the prefix tree.
-            branch = (ids.start - position + _BRANCH_ADDRESSES) * _BRANCH_ADDRESSES
+            branch = branch_numbers.setdefault(ids.start - position, len(branch_numbers)) * _BRANCH_ADDRESSES
             position += len(ids)
             end = min(position * trace_block_tokens, request.tokens) // layout.block_tokens
             if end > self.length:

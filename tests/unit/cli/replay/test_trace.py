@@ -6,6 +6,7 @@ import gzip
 import json
 import statistics
 import subprocess
+from collections.abc import Callable
 from itertools import islice, pairwise
 from pathlib import Path
 
@@ -15,6 +16,7 @@ from akv.cli.replay.replayer import unlimited_cache_hits
 from akv.cli.replay.synthetic import TraceGenerator, load_prompts
 from akv.cli.replay.trace import TraceError
 from akv.cli.replay.workload import read_workload
+from tests.support.saved_files import each_way_to_save
 from tests.support.traces import each_trace
 
 
@@ -27,18 +29,21 @@ def line(**overrides: object) -> str:
 @pytest.mark.parametrize(
     ("bad_line", "reason"),
     [
-        ("{", "Invalid JSON"),
+        ("{", "Invalid JSON: EOF while parsing an object at column 1"),
         ("[]", "object"),
         pytest.param("[" * 100_000, "recursion", id="deeply nested"),
         ("\x1b\xff", "not UTF-8"),
         (line(timestamp=-1), "timestamp"),
         (line(timestamp=1_799_400_000.5), "Unix time in seconds"),
+        (line(timestamp=1_799_400_000_000_000), "write the arrival time in milliseconds"),
+        (line(timestamp=1e-320), "not a plausible time"),
         (line(timestamp=True), "timestamp"),
         (line(input_length="7"), "input_length"),
         (line(output_length=None), "output_length"),
         (line(hash_ids=[]), "hash_ids"),
         (line(hash_ids=[1, "x"]), "hash_ids"),
-        (line(hash_ids=[1 << 64]), "hash_ids"),
+        (line(hash_ids=[0, 1 << 64]), "hash_ids.1"),
+        (line(hash_ids=[0, -(1 << 63) - 1]), "hash_ids.1"),
         (line(hash_ids=[1, 2, 3, 4]), "fills only 3"),
         (line(hash_ids=[1]), "needs 2 of 512 tokens"),
     ],
@@ -49,6 +54,39 @@ def test_error_names_the_file_and_line(tmp_path: Path, bad_line: str, reason: st
     assert [request.block_ids for request in read_workload(path, limit=1).requests] == [[0, 1, 2]]
     with pytest.raises(TraceError, match=rf"trace\.jsonl:2: .*{reason}"):
         read_workload(path)
+
+
+@pytest.mark.parametrize(
+    "number",
+    ["NaN", "Infinity", "1e400", "1e300", "-1e300", "9" * 20, "9" * 4000, "9" * 9000],
+    ids=lambda number: f"{number:.8}-{len(number)}",
+)
+@pytest.mark.parametrize(
+    "template",
+    [
+        '{"timestamp": X, "input_length": 1, "output_length": 1, "hash_ids": [1]}',
+        '{"timestamp": 1, "input_length": X, "output_length": 1, "hash_ids": [1]}',
+        '{"timestamp": 1, "input_length": 1, "output_length": X, "hash_ids": [1]}',
+        '{"timestamp": 1, "input_length": 1, "output_length": 1, "hash_ids": [X]}',
+        '{"requests": [{"t": X, "input_length": 1, "hash_ranges": [[0, 1]]}]}',
+        '{"requests": [{"t": 1, "input_length": X, "hash_ranges": [[0, 1]]}]}',
+        '{"requests": [{"t": 1, "input_length": 1, "output_length": X, "hash_ranges": [[0, 1]]}]}',
+        '{"requests": [{"t": 1, "input_length": 1, "hash_ranges": [[0, X]]}]}',
+    ],
+    ids=range(8),
+)
+def test_absurd_number_in_any_field_names_its_line(tmp_path: Path, template: str, number: str) -> None:
+    path = tmp_path / "trace"
+    path.write_text(f"{template.replace('X', '1')}\n{template.replace('X', number)}\n")
+    with pytest.raises(TraceError, match="trace:2: "):
+        read_workload(path)
+
+
+@each_way_to_save(but=("utf-16", "latin-1"))
+def test_trace_is_read_as_editors_save_it(tmp_path: Path, save: Callable[[str], bytes]) -> None:
+    path = tmp_path / "trace"
+    path.write_bytes(save(f'{line(timestamp=500)[:-1]}, "user": "Åsa"}}\n{line(timestamp=750)}\n'))
+    assert [request.arrival for request in read_workload(path).requests] == [0.5, 0.75]
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from akv.cli.replay.synthetic_agents import generate_agents
-from akv.cli.replay.trace import LOCAL_IDS, TraceError
+from akv.cli.replay.trace import LOCAL_IDS, TraceError, block_key
 from akv.cli.replay.workload import Workload, read_workload
 from akv.cli.sizing.curve import UNLIMITED, compute_curve
 from akv.cli.sizing.layout import Layout
@@ -18,7 +18,7 @@ from tests.support.traces import each_trace
 
 
 def unlimited_hit_ratio(workload: Workload) -> float:
-    [totals] = compute_curve(workload.requests, 64, Layout(64, 1, 1), [UNLIMITED])
+    [totals] = compute_curve(workload.requests, workload.block_tokens, Layout(64, 1, 1), [UNLIMITED])
     return totals.read_chunks / (totals.read_chunks + totals.written_chunks)
 
 
@@ -26,6 +26,17 @@ def test_consecutive_ids_become_ranges(tmp_path: Path) -> None:
     [request] = read_workload(write_trace(tmp_path / "trace", [[0, 7, 8, 9, 3]])).requests
     assert request.ranges == (range(1), range(7, 10), range(3, 4))
     assert request.block_ids == [0, 7, 8, 9, 3]
+
+
+def test_signed_and_unsigned_hashes_stay_distinct(tmp_path: Path) -> None:
+    hashes = [-(1 << 63), -1, 0, (1 << 63) - 1, 1 << 63, (1 << 64) - 1]
+    rows = read_workload(write_trace(tmp_path / "rows", [[each] for each in hashes] * 2))
+    turns = [(0.0, [[each, each + 1]]) for each in hashes] * 2
+    conversations = read_workload(write_conversations(tmp_path / "conversations", turns, turns))
+    for workload in (rows, conversations):
+        keys = {block_key(each) for request in workload.requests for each in request.block_ids}
+        assert len(keys) == len(workload.requests) / 2
+        assert unlimited_hit_ratio(workload) == 0.5
 
 
 def test_a_conversation_starts_when_another_ends(tmp_path: Path) -> None:
