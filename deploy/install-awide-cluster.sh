@@ -235,7 +235,7 @@ check_drive_options() {
   [ -z "$dwpd" ] || check_dwpd
   [[ $group =~ ^[A-Za-z0-9_.@-]*$ ]] || fail 2 "--group $group is not a group name"
   [ -z "$card_secret" ] || grep -qs '^[^#]*DHHC-1:' "$card_secret" ||
-    fail 2 "--card-secret $card_secret holds no secret: copy $config/card.secret from the first host"
+    fail 2 "--card-secret $card_secret holds no secret in UTF-8: copy $config/card.secret from the first host"
 }
 
 # Fills in the entries of `dirs` that no option has set, from the existing settings or else from the defaults.
@@ -413,6 +413,8 @@ update_settings() {
   if differs AWC_ADDRESS "$address" && is_our_file $agent && grep -qE "$old_line" "$root$agent"; then
     mark_outdated akv-agent.service
     act "set address: $address in $agent" sed -i -E "s/$old_line/address: $address\1/" "$root$agent"
+  elif differs AWC_ADDRESS "$address" && has_setting "$root$agent" "address: +[\"']?$(setting AWC_ADDRESS)\b"; then
+    say "$agent still has the old address: set address: $address there"
   fi
   update_setting AWC_HOST "$host"
   update_setting AWC_ADDRESS "$address"
@@ -543,7 +545,7 @@ configure_plain_tcp() {
     done
   elif [ "$plain_tcp" = 0 ]; then
     for name in $serve_settings $gateway_settings $config/awide-cluster.env $agent_config/agent.yaml; do
-      ! grep -qsiE '^[^#;]*allow.plain.tcp' "$root$name" || say "$name has its own setting for plain TCP: remove it to require TLS"
+      ! has_setting "$root$name" allow.plain.tcp || say "$name has its own setting for plain TCP: remove it to require TLS"
     done
   fi
 }

@@ -44,7 +44,7 @@ is_our_entry() { exists "$1/$2" && [[ $(owner_of "$1/$2") =~ ^($(owner_of "$1/$m
 # The state directory of `akv serve` needs no marker: it counts as akv's if the service's user owns it.
 is_service_state() { [[ ! -L $root$1 && $(owner_of "$1") =~ ^(${root:+$EUID|}$(service_uid "$1"))$ ]]; }
 
-is_our_file() { [ ! -L "$root$1" ] && grep -qsxF "$stamp" "$root$1"; }
+is_our_file() { [ ! -L "$root$1" ] && grep -qsxF -e "$stamp" -e "$stamp"$'\r' "$root$1"; }
 
 is_our_link() {
   local target

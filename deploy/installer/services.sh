@@ -85,7 +85,7 @@ runs_only_gateway_or_agent() {
     { is_enabled_at_boot akv-serve.service || is_enabled_at_boot akv-agent.service; }
 }
 
-has_gateway_settings() { grep -qsE "^[^#]*\b(cluster_hostname|storage_devices)[\"']? *:" "$root$gateway_settings"; }
+has_gateway_settings() { has_setting "$root$gateway_settings" "\b(cluster_hostname|storage_devices)[\"']? *:"; }
 
 # Validates the gateway's settings with the new programs, before any restart. The restart would not reveal an
 # error, because a cluster host starts its cards even if its gateway fails.

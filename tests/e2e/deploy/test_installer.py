@@ -16,6 +16,7 @@ from controlplane.fleet.agent.settings import AgentConfig
 from controlplane.server.drives.saved import load_drives
 from tests.support.installer import CONFIG, VENV, files, install, on_machine, run
 from tests.support.paths import REPO_ROOT
+from tests.support.saved_files import SAVED_AS
 from tests.support.server_drives import drive_file
 
 pytestmark = pytest.mark.usefixtures("installer_venv")
@@ -116,6 +117,17 @@ def test_agent_settings_are_generated_once(root: Path) -> None:
     assert (root / "usr/local/bin/akv-agent").is_symlink()
 
 
+@pytest.mark.parametrize(("way", "is_updated"), [("crlf", True), ("cr", False), ("utf-16", False)])
+def test_old_address_of_the_agent_is_updated_or_reported(root: Path, way: str, is_updated: bool) -> None:
+    common = ("--root", root, "--venv", VENV)
+    assert run(*common, "--address", "192.0.2.11").returncode == 0
+    settings = root / "etc/akv/agent.yaml"
+    settings.write_bytes(SAVED_AS[way](settings.read_text()))
+    output = run(*common, "--address", "192.0.2.12").stdout
+    assert (yaml.safe_load(settings.read_bytes())["address"] == "192.0.2.12") == is_updated
+    assert ("agent.yaml still has the old address" in output) != is_updated
+
+
 def test_witness_with_non_loopback_address(root: Path) -> None:
     result = run("--root", root, "--venv", VENV, "--witness", "--address", "192.0.2.12")
     assert result.returncode == 0, result.stderr
@@ -177,6 +189,7 @@ def test_serve_env_is_read_as_systemd_reads_it(root: Path, tmp_path: Path) -> No
     for text in (
         "AKV_SERVE_GROUP=gpu\n#AKV_SERVE_FLAGS=--no-drives\n ; AKV_SERVE_OPTIONS=--no-drives\n",
         "\ufeff# It's mine.\r\n\t AKV_SERVE_GROUP = gpu \r\n",
+        "# It's mine.\rAKV_SERVE_FLAGS=\r\rAKV_SERVE_GROUP=gpu\r",
         "AKV_SERVE_GROUP=other\nAKV_SERVE_FLAGS=--no-drives\nAKV_SERVE_FLAGS=\nAKV_SERVE_GROUP='gpu'",
         'AKV_SERVE_OPTIONS="--workers 2\n  --metrics 127.0.0.1:1"\nAKV_SERVE_GROUP=g\\\npu\n',
     ):
@@ -184,6 +197,10 @@ def test_serve_env_is_read_as_systemd_reads_it(root: Path, tmp_path: Path) -> No
         assert "nothing to do" in run(*common, "--group", "gpu").stdout, text
     assert run(*common, "--group", "other").returncode == 0
     assert settings.read_text().splitlines()[1:] == ['  --metrics 127.0.0.1:1"', "AKV_SERVE_GROUP=other"]
+
+    settings.write_bytes(b"# M\xfcller\rAKV_SERVE_GROUP=gpu\rMINE=1\r")
+    assert run(*common, "--group", "other").returncode == 0
+    assert settings.read_bytes().splitlines() == [b"# M\xfcller", b"MINE=1", b"AKV_SERVE_GROUP=other"]
 
     settings.write_text('AKV_SERVE_OPTIONS="--peers a,b\n  --no-drives"\n')
     assert "requires drives" in run(*common, "--dwpd", "1").stderr
@@ -197,6 +214,9 @@ def test_serve_env_is_read_as_systemd_reads_it(root: Path, tmp_path: Path) -> No
         (b"export AKV_SERVE_GROUP=gpu\n", "serve.env:1: systemd ignores a line that starts with export"),
         ("AKV_SERVE_GROUP=gpu\n".encode("utf-8-sig"), "serve.env:1: systemd ignores a setting after a byte"),
         ("AKV_SERVE_GROUP=gpu\n".encode("utf-16"), "serve.env:1: the file is not UTF-8"),
+        (b"# Mine\nAKV_SERVE_GROUP=m\xfcller\n", "serve.env:2: the file is not UTF-8"),
+        (b"# Mine\rexport AKV_SERVE_GROUP=gpu\r", "serve.env:2: systemd ignores a line that starts"),
+        (b"AKV_SERVE_OPTIONS=--peers a \\\r\n  --no-drives\r\n", "serve.env:1: systemd continues a line"),
     ],
 )
 def test_line_that_systemd_would_misread_is_refused(root: Path, content: bytes, cause: str) -> None:
