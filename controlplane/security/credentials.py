@@ -183,11 +183,14 @@ def replace_certificate(files: CredentialFiles, current: Credentials, certificat
 
 def _read(path: Path) -> bytes:
     try:
-        return read_bounded(path, MAX_BYTES)
+        data = read_bounded(path, MAX_BYTES)
     except NotReadableError as error:
         raise CredentialsError(f"{path} {error}") from error
     except OSError as error:
         raise CredentialsError(f"{path} can't be read: {error.strerror}") from error
+    if b"\0" in data:
+        raise CredentialsError(f"{path} is not UTF-8 text; save it as PEM in UTF-8")
+    return data
 
 
 def _checked(path: Path, check: Callable[[], T]) -> T:

@@ -49,7 +49,13 @@ class HttpTls:
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         context.verify_mode = ssl.CERT_REQUIRED
         context.load_verify_locations(cadata=self._peer_ca.read_text("ascii", "ignore"))
-        context.load_cert_chain(self.files.certificate, self.files.key)
+        try:
+            context.load_cert_chain(self.files.certificate, self.files.key)
+        except ssl.SSLError as error:  # OpenSSL is stricter about line ends than `CredentialFiles.load`.
+            raise CredentialsError(
+                f"OpenSSL cannot read {self.files.certificate} or {self.files.key} ({error}); save both as "
+                "PEM with LF line ends"
+            ) from error
         return context
 
     def _read_state(self) -> _FileVersions:

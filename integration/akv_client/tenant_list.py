@@ -5,7 +5,6 @@ The rest of a salt is a secret. Users may paste whole salts into the list, so no
 
 from __future__ import annotations
 
-import codecs
 import json
 import logging
 import os
@@ -72,12 +71,8 @@ def _read_text(path: str) -> str:
         data = file.read(_MAX_FILE_BYTES + 1)
     if len(data) > _MAX_FILE_BYTES:
         raise ValueError(f"it has more than {_MAX_FILE_BYTES >> 20} MiB; list only the tenants' names")
-    is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     # Names are ASCII, so the encoding of a comment does not matter.
-    text = data.decode("utf-16" if is_utf16 else "utf-8-sig", errors="replace")
-    if "\0" in text:
-        raise ValueError("it is not UTF-8 text; save it as UTF-8")
-    return text
+    return data.decode(json.detect_encoding(data), errors="replace")
 
 
 def _parse_text(text: str, namespace: str) -> frozenset[str]:
@@ -85,8 +80,10 @@ def _parse_text(text: str, namespace: str) -> frozenset[str]:
     if text.lstrip().startswith("["):
         try:
             return _parse_list(json.loads(text), namespace)
-        except (json.JSONDecodeError, RecursionError):
-            raise ValueError('it is not a JSON list; write ["acme", "globex"] or acme,globex') from None
+        except (json.JSONDecodeError, RecursionError) as error:
+            raise ValueError(
+                f'it is not a JSON list ({error}); write ["acme", "globex"] or acme,globex'
+            ) from None
     lines = text.splitlines()
     entries = (
         (f"line {line_number}" if len(lines) > 1 else f"entry {number}", word.strip())

@@ -35,29 +35,29 @@ def read_files(model: str) -> ModelFiles:
         config = _read(path)
         # In a folder with several models, `x_config.json` goes with `x_hf_quant_config.json`.
         beside = path.with_name(path.name.removesuffix(_CONFIG) + _QUANTIZATION)
-        quantization = _read(beside) if beside.exists() else b"{}"
-    elif _HUB_NAME.fullmatch(model) and path.suffix != ".json":
+        return ModelFiles(config, _read(beside) if beside.exists() else {})
+    if _HUB_NAME.fullmatch(model) and path.suffix != ".json":
         from akv.cli.sizing.hub import download  # noqa: PLC0415 - slow import
 
-        config = download(model, _CONFIG, _MAX_BYTES)
+        config = _parse(download(model, _CONFIG, _MAX_BYTES), f"{_CONFIG} of {model}")
         quantization = download(model, _QUANTIZATION, _MAX_BYTES, if_missing=b"{}")
-    else:
-        raise ValueError(f"{model} is neither a file, a folder nor a Hugging Face name like Qwen/Qwen3-32B")
-    return ModelFiles(
-        _parse(config, f"the configuration of {model}"), _parse(quantization, f"{_QUANTIZATION} of {model}")
-    )
+        return ModelFiles(config, _parse(quantization, f"{_QUANTIZATION} of {model}"))
+    raise ValueError(f"{model} is neither a file, a folder nor a Hugging Face name like Qwen/Qwen3-32B")
 
 
-def _read(path: Path) -> bytes:
+def _read(path: Path) -> dict[str, Any]:
     with path.open("rb") as file:
-        return file.read(_MAX_BYTES)
+        return _parse(file.read(_MAX_BYTES), str(path))
 
 
 def _parse(content: bytes, description: str) -> dict[str, Any]:
     try:
         document = json.loads(content)
-    except (ValueError, RecursionError):
-        document = None
+    except UnicodeDecodeError as error:
+        line = content.count(b"\n", 0, error.start) + 1
+        raise ValueError(f"{description} is not UTF-8 text in line {line}; save it as UTF-8") from None
+    except (ValueError, RecursionError) as error:
+        raise ValueError(f"{description} is not valid JSON: {error}") from None
     if not isinstance(document, dict):
         raise ValueError(f"{description} is not a JSON object")  # noqa: TRY004
     return document

@@ -6,6 +6,7 @@ values could differ from the values that systemd reads from the same file.
 
 from __future__ import annotations
 
+import io
 import re
 import shlex
 from pathlib import Path
@@ -24,19 +25,14 @@ def read_env_file(path: Path) -> dict[str, str]:
     Raises:
         ConfigError: The file is unreadable, a line is malformed, or a key is set twice.
     """
-    try:
-        text = read_bounded(path, MAX_BYTES).decode("utf-8-sig")
-    except FileNotFoundError:
-        return {}
-    except NotReadableError as error:
-        raise ConfigError(str(path), [str(error)]) from error
-    except (OSError, UnicodeDecodeError) as error:
-        raise ConfigError(str(path), [f"cannot be read ({error}); make it a readable UTF-8 file"]) from error
     values: dict[str, str] = {}
-    for number, line in enumerate(map(str.strip, text.splitlines()), start=1):
+    # As in systemd, only LF and CR end a line, and a comment may have any encoding.
+    for number, line in enumerate(map(str.strip, io.StringIO(_read_text(path), newline=None)), start=1):
         if not line or line[0] in "#;":
             continue
         location = f"{path}:{number}"
+        if "\N{REPLACEMENT CHARACTER}" in line or "\0" in line:
+            raise ConfigError(location, ["is not UTF-8 text; save the file as UTF-8"])
         assignment = _ASSIGNMENT.fullmatch(line)
         if assignment is None:
             raise ConfigError(location, ["is not a KEY=VALUE line; correct or remove it"])
@@ -53,3 +49,16 @@ def read_env_file(path: Path) -> dict[str, str]:
         except ValueError:
             raise ConfigError(location, [f"{key} has misplaced quotes; quote the whole value"]) from None
     return values
+
+
+def _read_text(path: Path) -> str:
+    try:
+        return read_bounded(path, MAX_BYTES).decode("utf-8-sig", errors="replace")
+    except FileNotFoundError:
+        return ""
+    except NotReadableError as error:
+        raise ConfigError(str(path), [str(error)]) from error
+    except OSError as error:
+        raise ConfigError(
+            str(path), [f"cannot be read: {error.strerror}; make it a readable file"]
+        ) from error

@@ -116,6 +116,7 @@ class Settings(BaseSettings):
             source.env_vars = {name.lower(): text or None}
             try:
                 values |= source()
-            except SettingsError:
-                raise ConfigError(name, ["can't be parsed; write lists and mappings as JSON"]) from None
+            except SettingsError as error:
+                problem = f"can't be parsed ({error.__cause__}); write lists and mappings as JSON"
+                raise ConfigError(name, [problem]) from None
         return values

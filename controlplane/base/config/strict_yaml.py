@@ -20,13 +20,22 @@ class YamlError(ValueError):
 class _StrictLoader(yaml.SafeLoader):
     """SafeLoader that rejects duplicate keys and reads `0100` and `1:30` as strings, not integers."""
 
+    def check_printable(self, data: str) -> None:
+        """Report a control character by its line, where PyYAML gives only an offset."""
+        if found := self.NON_PRINTABLE.search(data):
+            line = len(data[: found.end()].splitlines())
+            raise YamlError(
+                f"line {line}: YAML does not allow the character {found[0]!r}; remove it, or save the file "
+                "as UTF-8"
+            )
+
     def construct_object(self, node: yaml.Node, deep: bool = False) -> Any:
         """Report an invalid value by line number only, since it may be a secret."""
         try:
             return super().construct_object(node, deep)
         except YamlError:
             raise
-        except (ValueError, OverflowError) as error:
+        except (ValueError, OverflowError, LookupError, AttributeError) as error:
             line = node.start_mark.line + 1
             raise YamlError(
                 f"line {line}: the value can't be read; write it in quotes or correct it"
@@ -84,20 +93,25 @@ def load_mapping(path: Path) -> dict[str, Any]:
 
 def _parse(data: bytes) -> Any:
     try:
-        return yaml.load(data.decode("utf-8"), Loader=_StrictLoader)  # noqa: S506 (it is a SafeLoader)
-    except UnicodeDecodeError as error:
-        raise YamlError(f"is not UTF-8 text (byte {error.start}); save it as UTF-8") from error
+        return yaml.load(data, Loader=_StrictLoader)  # noqa: S506 (it is a SafeLoader)
+    except yaml.reader.ReaderError as error:
+        line = len(data[: error.position + 1].splitlines())
+        raise YamlError(f"is not UTF-8 text in line {line}; save it as UTF-8") from error
     except yaml.MarkedYAMLError as error:
         raise YamlError(_syntax_line(error)) from error
     except YamlError:
         raise
     except RecursionError as error:
         raise YamlError("is nested too deeply for a configuration: is it the right file?") from error
-    except yaml.YAMLError as error:
-        raise YamlError(f"is not YAML: {' '.join(str(error).split())}; correct the syntax") from error
+    except (ValueError, OverflowError) as error:  # PyYAML does not check the number in a `\U` escape.
+        raise YamlError(f"is not YAML: {error}; correct the syntax") from error
 
 
 def _syntax_line(error: yaml.MarkedYAMLError) -> str:
     mark = error.problem_mark
     position = f"line {mark.line + 1}, column {mark.column + 1}" if mark else "unknown position"
-    return f"{position}: {error.problem or error.context}; correct the YAML syntax there"
+    cause = error.problem or error.context
+    # The parser notices an unclosed quote or bracket only later, so name the line in which it opens.
+    if mark and error.context_mark and error.context_mark.line != mark.line:
+        cause = f"{cause} ({error.context} in line {error.context_mark.line + 1})"
+    return f"{position}: {cause}; correct the YAML syntax there"

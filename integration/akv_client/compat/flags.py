@@ -64,14 +64,17 @@ def json_value(flags: Sequence[Flag], name: str) -> dict[str, Any]:
     if dotted := [flag for flag in flags if flag.means(name) and flag.keys]:
         merged: dict[str, Any] = {}
         for part in dotted:
-            _set_dotted(merged, part)
+            try:
+                _set_dotted(merged, part)
+            except (ValueError, RecursionError) as error:
+                raise ValueError(f"{'.'.join((name, *part.keys))} is not valid JSON: {error}") from None
         return merged
     flag = find_flag(flags, name)
     if flag is None or flag.value == "None":
         return {}
     try:
         value = json.loads(flag.value)
-    except json.JSONDecodeError as error:
+    except (ValueError, RecursionError) as error:
         raise ValueError(f"{name} must be a JSON object: {error}") from None
     if not isinstance(value, dict):
         raise ValueError(f"{name} must be a JSON object")  # noqa: TRY004 - the user's input
@@ -99,11 +102,17 @@ def _set_dotted(target: dict[str, Any], flag: Flag) -> None:
 
 
 def _parse_scalar(text: str) -> Any:
-    """Parse JSON, or a size in which `g` is 10^9 and `G` is 2^30. Anything else is a string."""
+    """Parse JSON, or a size in which `g` is 10^9 and `G` is 2^30. Anything else is a string.
+
+    Raises:
+        ValueError: The text starts as an object or a list of objects, but is malformed.
+    """
     if size := re.fullmatch(r"(\d+(?:\.\d+)?)([kmgtKMGT])", text):
         base = 1024 if size[2].isupper() else 1000
         return int(float(size[1]) * base ** ("kmgt".index(size[2].lower()) + 1))
     try:
         return json.loads(text)
     except json.JSONDecodeError:
+        if re.match(r"[\s\[]*\{", text):
+            raise
         return text

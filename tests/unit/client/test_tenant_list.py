@@ -84,8 +84,8 @@ def test_salt_must_start_with_a_listed_name_and_a_colon() -> None:
     assert {tenants.find(salt) for salt in others} == {None}
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "cp1252"])
-@pytest.mark.parametrize("newline", ["\n", "\r\n"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "cp1252"])
+@pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
 def test_file_is_read_as_editors_save_it(path: Path, encoding: str, newline: str) -> None:
     path.write_text("acme  # Müller: since May\n\n# initech\n\tglobex, hooli", encoding, newline=newline)
     assert read_file(str(path), "default") == {"acme", "globex", "hooli"}
@@ -96,11 +96,11 @@ def test_file_is_read_as_editors_save_it(path: Path, encoding: str, newline: str
     [
         (f"acme\n\nglobex:{SECRET}\n".encode(), "line 3 has a colon"),
         (b"acme\n- globex\n", "line 2: a tenant's name"),
-        ("acme".encode("utf-16-le"), "save it as UTF-8"),
+        (b'["acme"\n "globex"]', "Expecting ',' delimiter: line 2 column 2"),
         (b"#" * (2 << 20), "more than 1 MiB"),
         (None, "No such file"),
     ],
-    ids=["salt", "yaml", "encoding", "size", "missing"],
+    ids=["salt", "yaml", "json", "size", "missing"],
 )
 def test_engine_does_not_start_with_a_bad_file(path: Path, content: bytes | None, cause: str) -> None:
     if content is not None:

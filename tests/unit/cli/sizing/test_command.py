@@ -18,6 +18,7 @@ from bench.model_configs import CONFIGS
 from tests.support.akv_command import run_akv, write_conversations, write_trace
 from tests.support.model_configs import MODELOPT_FILE, write_model
 from tests.support.runbook import read_section
+from tests.support.saved_files import each_way_to_save
 
 LLAMA = CONFIGS["Llama-3.3-70B"]
 BLOCK_BYTES = 64 * 320 * 1024
@@ -178,11 +179,26 @@ def test_bytes_per_token_sizes_any_model(size: Size, model: Path) -> None:
     assert run_akv("size", "--bytes-per-token", 1000, "--trace", model / "trace") == 0
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_files_may_have_a_byte_order_mark(model: Path, encoding: str) -> None:
-    (model / "config.json").write_text(json.dumps(LLAMA), encoding)
-    (model / "hf_quant_config.json").write_text(json.dumps(MODELOPT_FILE), encoding)
+@each_way_to_save()
+def test_files_are_read_as_editors_save_them(model: Path, save: Callable[[str], bytes]) -> None:
+    (model / "config.json").write_bytes(save(json.dumps(LLAMA, indent=1)))
+    (model / "hf_quant_config.json").write_bytes(save(json.dumps(MODELOPT_FILE, indent=1)))
     assert read_files(str(model)) == ModelFiles(LLAMA, MODELOPT_FILE)
+
+
+@pytest.mark.parametrize("name", ["config.json", "hf_quant_config.json"])
+@pytest.mark.parametrize(
+    ("content", "cause"),
+    [
+        (b'{"a": 1\n "b": 2}', "is not valid JSON: Expecting ',' delimiter: line 2 column 2"),
+        (b'{\n"a": "M\xfcller"}', "is not UTF-8 text in line 2"),
+        (b"[]", "is not a JSON object"),
+    ],
+)
+def test_syntax_error_names_the_file_and_the_line(model: Path, name: str, content: bytes, cause: str) -> None:
+    (model / name).write_bytes(content)
+    with pytest.raises(ValueError, match=re.escape(f"{model / name} {cause}")):
+        read_files(str(model))
 
 
 def test_text_has_a_plot(size: Size) -> None:
@@ -234,7 +250,7 @@ def test_useless_input_is_explained(model: Path, capsys: pytest.CaptureFixture[s
     assert "neither a file" in error(model / "missing")
     assert "neither a file" in error("missing/config.json")
     trace = write_trace(model / "trace", [[0], [0]])
-    assert "not a JSON object" in error(trace)
+    assert "trace is not valid JSON: Extra data: line 2" in error(trace)
     assert "arrive at once" in error(model, "--trace", trace)
     write_conversations(trace, [(0.0, [[0, 1]]), (1.0, [[1, 2]])])
     assert "no cache would help" in error(model, "--trace", trace)

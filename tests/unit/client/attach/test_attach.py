@@ -136,6 +136,12 @@ def test_other_flags_pass(flags: str) -> None:
     assert added(f"vllm serve M {flags}") == added("vllm serve M")
 
 
+@pytest.mark.parametrize("flag", ["--kv-transfer-config", "--kv-transfer-config.kv_connector_extra_config"])
+def test_syntax_error_in_a_json_flag_has_the_parsers_message(flag: str) -> None:
+    with pytest.raises(AttachError, match=f"{flag} .*Expecting ':' delimiter: line 1 column 6"):
+        prepare_command(["vllm", "serve", "M", flag, '{"a" 1}'], {})
+
+
 def test_config_file_counts_like_flags(tmp_path: Path) -> None:
     path = tmp_path / "engine.yaml"
     with pytest.raises(AttachError, match="cannot read"):

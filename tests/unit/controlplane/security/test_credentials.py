@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import shutil
 import stat
+from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
 
 import pytest
 
 from controlplane.security.credentials import CredentialFiles, CredentialsError, write_file
+from controlplane.security.http_tls import HttpTls
 from controlplane.security.pki import Identity, Role, utc_now
 from tests.support.pki import TestAuthority
+from tests.support.saved_files import SAVED_AS, each_way_to_save
 
 
 @pytest.fixture
@@ -28,6 +31,23 @@ def test_round_trip(authority: TestAuthority) -> None:
     assert loaded.renewal_due(utc_now() + timedelta(days=25))
     modes = [stat.S_IMODE(path.stat().st_mode) for path in (files.ca, files.certificate, files.key)]
     assert modes == [0o644, 0o644, 0o600]
+
+
+@each_way_to_save(but=("utf-16",))
+def test_files_are_read_as_editors_save_them(authority: TestAuthority, save: Callable[[str], bytes]) -> None:
+    files = authority.issue(Role.GATEWAY, "pod-1")
+    clean = files.load()
+    for path in (files.ca, files.certificate, files.key):
+        path.write_bytes(save("Müller's\n" + path.read_text()))
+    assert files.load() == clean
+
+
+@pytest.mark.parametrize(("way", "cause"), [("utf-16", "is not UTF-8 text"), ("cr", "LF line ends")])
+def test_key_that_openssl_cannot_read_is_named(authority: TestAuthority, way: str, cause: str) -> None:
+    files = authority.issue(Role.HOST, "storage-1")
+    files.key.write_bytes(SAVED_AS[way](files.key.read_text()))
+    with pytest.raises(CredentialsError, match=rf"key\.pem .*{cause}"):
+        HttpTls(files, server=True).context()
 
 
 @pytest.mark.parametrize("mode", [0o644, 0o660, 0o602])

@@ -100,7 +100,7 @@ def test_invalid_settings(tmp_path: Path, keys: dict[str, Any], expected: str) -
     ("variable", "value", "expected"),
     [
         ("AKV_AGENT_NODEID", "x", "AKV_AGENT_NODEID: is not a setting; did you mean AKV_AGENT_NODE_ID?"),
-        ("AKV_AGENT_FABRICS", "x", "AKV_AGENT_FABRICS: can't be parsed"),
+        ("AKV_AGENT_FABRICS", "x", "AKV_AGENT_FABRICS: can't be parsed (Expecting value: line 1 col"),
         ("AKV_AGENT_HEARTBEAT_MS", "fast", "heartbeat_ms: 'fast' is not a whole number"),
     ],
 )
