@@ -79,8 +79,8 @@ def card_reports(snapshot: Snapshot) -> dict[str, CardReport]:
 
 
 def _lacks_cards(snapshot: Snapshot) -> bool:
-    """Return True if the cards are the reason why nothing is cached. A gateway that is down knows no card."""
-    if snapshot.gateway is not None and snapshot.gateway.problems and not snapshot.connections:
+    """Return True if the cards are the reason why nothing is cached."""
+    if snapshot.are_connections_unknown:
         return bool(snapshot.cards) and all(card.problem for card in snapshot.cards)
     return not snapshot.is_serving
 

@@ -38,9 +38,15 @@ def list_cards(server: Server, snapshot: Snapshot) -> pb.ListCardsResponse:
     hosts = {serial: peer.host or peer.address for peer in response.peers for serial in peer.serials}
     causes = {alarm.subject: alarm.text for alarm in cluster_alarms(snapshot)}
     draining = {serial for serial, card in planned.items() if card.draining}
-    for remote in snapshot.connections:
+    connections = snapshot.connections
+    if snapshot.are_connections_unknown:
+        connections = [CardStatus(serial=serial, slot=card.slot) for serial, card in planned.items()]
+    for remote in connections:
         if (serial := remote.serial) not in own:
             place = _remote_place(remote, planned.get(serial), hosts.get(serial), causes.get(serial))
+            if snapshot.are_connections_unknown and place.health_xdp == Health.UNKNOWN:
+                place.state = ""
+                place.reason = "this server's gateway is starting or down"
             if snapshot.sharing is not None:
                 _apply_owners_view(place, snapshot.sharing.health_of(serial))
             response.cards.add(

@@ -113,6 +113,11 @@ class Snapshot:
         return self.gateway.cards if self.gateway else ()
 
     @property
+    def are_connections_unknown(self) -> bool:
+        """True while the gateway is down, and so says nothing about its cards."""
+        return self.gateway is not None and bool(self.gateway.problems) and not self.connections
+
+    @property
     def is_ready(self) -> bool:
         """Like `is_serving`, but independent of peers, so that servers can start in any order.
 

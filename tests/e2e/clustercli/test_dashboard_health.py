@@ -218,3 +218,9 @@ def test_cluster_with_and_without_a_gateway(browser: Browser, short_path: Path, 
             expect(tile(page, "Remote cards")).to_have_text("2 of 3")
             server.expect_health(page, "degraded")
             assert f"Card {card.serial}: NOT SERVING, sick, on {card.address}" in server.akv("status")
+
+            dataplane = server.child("dataplane")
+            assert dataplane is not None
+            dataplane.suspend()
+            last = page.locator("#remote-cards tbody").last
+            expect(last).to_contain_text(re.compile("unknown.*gateway is starting or down"))
