@@ -117,7 +117,8 @@ test-emulated: ## The vLLM connector on the emulated GPU
 	@tools/setup-engines $(VLLM)
 	@$(ENGINE_PYTEST) tests/engines/emulated
 
-test-vllm: setup ## Real vLLM servers on CPU
+test-vllm: ## Real vLLM servers on CPU
+	@tools/setup check
 	@tools/setup-engines $(VLLM)
 	@$(ENGINE_PYTEST) tests/engines/vllm tests/engines/client tests/engines/gateway
 

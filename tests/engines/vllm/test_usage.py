@@ -9,9 +9,12 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+from playwright.sync_api import expect
+
 from bench.vllm.server import VllmServer, connector_config
 from tests.support import engine_usage
-from tests.support.akv_command import processes_using
+from tests.support.akv_command import processes_using, start_akv
+from tests.support.dashboard import assert_fits_the_window, open_browser, open_page, tile
 from tests.support.engine_usage import akv_output, cache_notes, new_prompt, read_status, wait_for_note
 from tests.support.gateway_proxy import slow_gateway
 from tests.support.guide import follow_guide, open_terminal
@@ -47,6 +50,26 @@ def test_status_explains_the_traffic_and_agrees_with_vllm(models: Path, short_pa
         f"akv: restored {restored:,} tokens, saved about .* s of prefill .an estimate., and stored .* MiB"
     )
     assert re.search(last_line, server.read_log())
+
+
+def test_page_agrees_with_vllm(models: Path, short_path: Path, tmp_path: Path) -> None:
+    with (
+        akv_run("page", models / "llama", short_path) as server,
+        start_akv("dashboard", "--dir", short_path, "--port=0") as dashboard,
+        open_browser() as browser,
+        open_page(browser, dashboard, tmp_path) as page,
+    ):
+        engine_usage.check_credit(server, short_path, lambda: counts(server))
+        prompt_tokens, restored = counts(server)
+        cached = int(server.metric("prompt_tokens_by_source_total", source="local_cache_hit"))
+        expect(tile(page, "Tokens restored")).to_have_text(f"{restored:,}")
+        for source, tokens in (("engine's cache", cached), ("computed", prompt_tokens - cached - restored)):
+            row = page.locator("#cache tr", has=page.get_by_text(source, exact=True))
+            expect(row.locator("td[title=Tokens]")).to_have_text(f"{tokens:,} ({tokens / prompt_tokens:.1%})")
+        hit_ratio = page.locator("#cache .charts strong").first
+        expect(hit_ratio).to_have_text(f"{restored / (prompt_tokens - cached):.1%}")
+        expect(page.locator("#cache")).not_to_contain_text("No engine is connected")
+        assert_fits_the_window(page)
 
 
 def test_guide_gets_a_hit_after_a_restart(models: Path, short_path: Path) -> None:
