@@ -76,6 +76,7 @@ class ReportBuilder:
             dataplane_version=cache_pb2.Version(release=status.version, commit=status.commit),
             refusals=_refusals(status),
             capacity=status.capacity,
+            oversized_value=status.oversized_value if status.HasField("oversized_value") else None,
             has_tenants=bool(status.tenant_generations),
             unencrypted_paths=unencrypted_paths(status.cards)[:MAX_UNENCRYPTED_PATHS],
         )

@@ -63,7 +63,7 @@ def _unreachable_remedy(faults: Mapping[str, int]) -> str:
     return "check the card, the network and the firewall for the card's port; the gateways' logs have details"
 
 
-def gateway_version_alarms(summary: cache_pb2.ReportSummary) -> Iterator[Alarm]:
-    """Yield the warnings about incompatible releases from the gateways' reports."""
-    for alarm in summary.version_alarms:
+def gateway_refusal_alarms(summary: cache_pb2.ReportSummary) -> Iterator[Alarm]:
+    """Yield the warnings about incompatible releases and oversized values from the gateways' reports."""
+    for alarm in (*summary.version_alarms, *summary.size_alarms):
         yield Alarm("warning", alarm.name, alarm.subject, alarm.text, alarm.remedy)

@@ -13,6 +13,7 @@ from pydantic import TypeAdapter, ValidationError
 
 from akv.v1 import cache_pb2 as pb
 from controlplane.base.request_errors import InvalidRequest, ResourceExhausted
+from controlplane.base.text import printable
 from controlplane.health.tenant_reports import TenantReports, tenant_totals
 from controlplane.health.traffic_history import TrafficHistory, parse_sample
 from controlplane.model.alarms import Alarm
@@ -30,6 +31,7 @@ MAX_SUBJECTS = 4096
 # depends on a gateway's clients, so excess announcements are dropped without refusing the gateway's report.
 MAX_ANNOUNCEMENTS = 10_000
 MAX_VERSION_ALARMS = 32
+MAX_SIZE_ALARMS = 32
 MAX_LISTED_GATEWAYS = 1000
 MAX_LISTED_MODEL_USES = 1024
 
@@ -91,6 +93,11 @@ class _CertificateReports:
     def version_alarms(self) -> Iterator[Alarm]:
         for _, report in self.reports.values():
             yield from report.versions.alarms(report.hostname)
+
+    def size_alarms(self) -> Iterator[Alarm]:
+        for _, report in self.reports.values():
+            if report.oversized_value is not None:
+                yield report.oversized_value.alarm(printable(report.hostname))
 
     def _remove(self, gateway_id: str) -> None:
         if gateway_id in self.reports:
@@ -237,6 +244,8 @@ class ReportTable:
         for sent in self._certificates.values():
             for alarm in islice(sent.version_alarms(), MAX_VERSION_ALARMS):
                 summary.version_alarms.add(**asdict(alarm))
+            for alarm in islice(sent.size_alarms(), MAX_SIZE_ALARMS):
+                summary.size_alarms.add(**asdict(alarm))
         if with_tenants:
             self._add_tenants(summary)
         return summary
@@ -300,6 +309,7 @@ def _parse(request: pb.ReportGatewayRequest) -> GatewayReport:
         "sample_id": request.traffic.id,
         "capacity": _fields(request.capacity),
         "memory_tier": _memory_tier(request.memory_tier) if request.HasField("memory_tier") else None,
+        "oversized_value": _fields(request.oversized_value) if request.HasField("oversized_value") else None,
         "versions": {
             "control": _version(request.control_version),
             "dataplane": _version(request.dataplane_version),

@@ -10,6 +10,7 @@ from pydantic import AfterValidator, Field
 from controlplane.model.fingerprints import MAX_PER_GATEWAY, Announcement, ModelUse
 from controlplane.model.namespace_names import check_namespace_name
 from controlplane.model.nvme import MAX_CARD_LIMIT
+from controlplane.model.value_size import OversizedValue
 from controlplane.model.versions import GatewayVersions
 
 # A gateway repeats its report at this interval, and the report expires after REPORT_TTL_SECONDS.
@@ -91,6 +92,7 @@ class GatewayReport:
     memory_tier: MemoryTier | None
     unencrypted_paths: Annotated[tuple[_PathAddress, ...], Field(max_length=MAX_UNENCRYPTED_PATHS)]
     has_tenants: bool
+    oversized_value: OversizedValue | None
 
     @property
     def serials(self) -> set[str]:

@@ -37,7 +37,7 @@ from controlplane.etcd.errors import StoreError
 from controlplane.etcd.events import read_events
 from controlplane.etcd.membership import Member, list_members
 from controlplane.etcd.pki_records import NAMES_PREFIX, read_names
-from controlplane.health.gateway_alarms import gateway_alarms, gateway_version_alarms
+from controlplane.health.gateway_alarms import gateway_alarms, gateway_refusal_alarms
 from controlplane.model.alarm_names import ClusterAlarm
 from controlplane.model.alarms import Alarm
 from controlplane.model.cards import CardRecord, ClusterSnapshot, Health, HealthRecord, HostRecord
@@ -164,7 +164,7 @@ class ClusterQueries:
                 state = replace(state, snapshot=None, leader="", error=str(error))
         own_clock = self._credentials.alarms()
         alarms += own_clock
-        alarms += gateway_version_alarms(reports)
+        alarms += gateway_refusal_alarms(reports)
         alarms += quota_alarms(reports.over_quota)
         for alarm in quorum_alarms(state):
             unreliable = own_clock and alarm.name in {ClusterAlarm.NO_QUORUM, ClusterAlarm.MEMBER_DOWN}

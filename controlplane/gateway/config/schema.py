@@ -31,6 +31,7 @@ from controlplane.gateway.throughput import MAX_DEFAULT_WORKERS, workers_for_lin
 from controlplane.model.max_age import format_max_age, parse_max_age
 from controlplane.model.namespace_names import check_own_name
 from controlplane.model.nvme import MAX_CARD_LIMIT, Nqn, Serial, is_uuid
+from controlplane.model.value_size import MAX_VALUE_SIZE
 from controlplane.security.cluster_client import ClusterClientSettings
 
 __all__ = ["ConfigError", "GatewayConfig", "StorageDevice", "load_gateway_config"]
@@ -284,7 +285,7 @@ class GatewayConfig(ClusterClientSettings):
     max_value_size: int = Field(
         default=256 * 2**20,
         ge=4096,
-        le=2**30,
+        le=MAX_VALUE_SIZE,
         description="Largest value a client may store, in bytes. At most 1 GiB.",
     )
     nvme_tcp_digests: Literal["none", "prefer", "require"] = Field(

@@ -13,7 +13,7 @@ from controlplane.base.threads import THREAD_LIMIT_REMEDY, thread_shortage
 from controlplane.gateway.server_paths import link_of_socket
 from controlplane.health.card_cli import ListedCard
 from controlplane.health.card_metrics import Reading
-from controlplane.health.gateway_alarms import gateway_version_alarms
+from controlplane.health.gateway_alarms import gateway_refusal_alarms
 from controlplane.model.alarm_names import ServerAlarm
 from controlplane.model.alarms import DRIVE_FAILED, NO_MAX_AGE, Alarm, change_alarm
 from controlplane.server.card import Card
@@ -37,7 +37,7 @@ async def observe(server: Server) -> Snapshot:
         cards = [replace(card, problem=card.problem or _connection_problem(card, gateway)) for card in cards]
     alarms = list(server.wear.alarms((card.serial for card in cards), time.time()))
     if server.gateway is not None:
-        alarms += gateway_version_alarms(server.gateway.reports.summary(time.monotonic(), cards_only=True))
+        alarms += gateway_refusal_alarms(server.gateway.reports.summary(time.monotonic(), cards_only=True))
     if server.reload_error is not None:
         remedy = "correct the settings and reload again; the previous settings remain in effect"
         alarms.append(
