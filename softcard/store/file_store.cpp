@@ -54,6 +54,9 @@ FileStore::FileStore(const CardFileSpec& spec, std::chrono::seconds share_timeou
   if (!writable && !file_.is_full())
     throw std::runtime_error(std::string("cannot write the card file; ") + kDriveRemedy);
   writer_.sync();
+  // A card that was full before its restart has evicted nothing yet, but must do so for its next segment.
+  const bool has_only_spares = segments_.free_segments() <= sync_limits_.spare_segments;
+  if (has_only_spares && !segments_.choose_victim()) index_.mark_full();
 }
 
 // Alignment wastes up to 8 KiB per buffer, so a small value gets an unaligned buffer and is copied when it is

@@ -97,6 +97,7 @@ StoreStats MemoryStore::stats() const noexcept {
           .evictions = evictions_,
           .index_bytes = policy_.memory_bytes(),
           .eviction_age = policy_.eviction_age(),
+          .is_full = policy_.is_full(),
           .oldest = by_age_.empty() ? std::nullopt : std::optional(by_age_.begin()->first)};
 }
 

@@ -49,7 +49,8 @@ StoreStats RecordIndex::stats() const noexcept {
           .moves = moves_,
           .index_bytes = keys_.memory_bytes() + policy_.memory_bytes(),
           .max_keys = max_keys_,
-          .eviction_age = policy_.eviction_age()};
+          .eviction_age = policy_.eviction_age(),
+          .is_full = policy_.is_full()};
 }
 
 std::vector<NamespaceUsage> RecordIndex::usage(std::uint32_t first_id, std::size_t limit) const {
@@ -130,6 +131,11 @@ void RecordIndex::evict() noexcept {
   if (policy_.size() == 0) return;
   retire(*keys_.find(policy_.evict(std::chrono::steady_clock::now())));
   ++evictions_;
+}
+
+void RecordIndex::mark_full() noexcept {
+  const std::lock_guard lock(mutex_);
+  policy_.mark_full();
 }
 
 void RecordIndex::relocate(const Location& original, const TableEntry& copy) {

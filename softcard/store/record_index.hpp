@@ -58,6 +58,8 @@ class RecordIndex {
 
   // Evicts the record that the policy chooses, if any. The record stays in the log as garbage.
   void evict() noexcept;
+  // See EvictionPolicy::mark_full().
+  void mark_full() noexcept;
   // Points the key to a copy in the active segment, without changing the eviction order.
   void relocate(const Location& original, const TableEntry& copy);
   // Removes an expired record of a segment, and returns its location if it was in the index.

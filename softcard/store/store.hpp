@@ -49,6 +49,7 @@ struct StoreStats {
   std::uint64_t pinned_segments{0};     // file store only: segments that gateways may be reading
   std::string_view io_engine{"none"};   // file store only: "io_uring" or "threads"
   std::optional<EvictionAge> eviction_age{};
+  bool is_full{false};               // see EvictionPolicy::is_full()
   std::optional<CardTime> oldest{};  // under a maximum age: the time of the oldest value that is not erased
   int erase_error{0};                // file store only: see Expiry::error()
 };

@@ -68,12 +68,14 @@ nvme::IdentifyNamespace describe_common(const Target& target) {
   return id;
 }
 
-nvme::EvictionReport describe_eviction(const std::optional<EvictionAge>& age) {
+nvme::EvictionReport describe_eviction(const StoreStats& stats) {
   using Report = nvme::EvictionReport;
-  if (!age) return {.signature = Report::kSignature};
+  const std::optional<EvictionAge>& age = stats.eviction_age;
+  const std::uint64_t full = stats.is_full ? Report::kFull : 0;
+  if (!age) return {.signature = Report::kSignature, .flags = full};
   const auto since = std::chrono::steady_clock::now() - age->last_eviction;
   return {.signature = Report::kSignature,
-          .flags = Report::kHasEvicted | (age->lower_bound ? Report::kLowerBound : 0),
+          .flags = full | Report::kHasEvicted | (age->lower_bound ? Report::kLowerBound : 0),
           .idle_ms = static_cast<std::uint64_t>(age->idle.count()),
           .ms_since_eviction = static_cast<std::uint64_t>(since / std::chrono::milliseconds(1))};
 }
@@ -101,7 +103,7 @@ nvme::IdentifyKvNamespace describe_kv(const Connection& connection) {
   id.nmic = 1;
   id.formats[0] = {.key_max_bytes = nvme::kKvKeyMaxBytes,
                    .value_max_bytes = target.store().max_value_bytes()};
-  id.eviction = describe_eviction(stats.eviction_age);
+  id.eviction = describe_eviction(stats);
   id.wear = describe_wear(target, stats);
   id.age = describe_age(target.store(), stats);
   id.offer = target.local_offer(connection);

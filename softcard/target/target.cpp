@@ -352,6 +352,7 @@ nlohmann::ordered_json Target::stats() const {
   return {{"keys", store.keys},
           {"bytes", store.bytes},
           {"capacity", store.capacity},
+          {"full", store.is_full},
           {"evictions", store.evictions},
           {"moves", store.moves},
           {"age", age.has_limit() ? age_stats : nlohmann::ordered_json()},

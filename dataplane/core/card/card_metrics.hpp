@@ -44,6 +44,7 @@ namespace akv::card {
   X(amplification_milli, "write_amplification_milli", "Bytes written per byte stored, so far.")      \
   X(rated_dwpd_milli, "rated_dwpd_milli", "Drive writes per day that the card is rated for.")        \
   X(drive_bytes, "drive_size_bytes", "Size of the drives that the card's rating applies to.")        \
+  X(full, "full", "1 while a software card is full, so that new blocks evict others.")               \
   X(capacity_bytes, "capacity_bytes", "Size of the card's KV namespace.")                            \
   X(used_bytes, "used_bytes", "Space in use on the card, by all gateways.")
 // clang-format on
@@ -106,8 +107,8 @@ inline void accumulate(CardMetrics& sums, const CardCounters& counters) noexcept
   if (metric.value == &CardMetrics::drive_written || metric.value == &CardMetrics::drive_stored ||
       metric.value == &CardMetrics::rated_dwpd_milli)
     return values.rated_dwpd_milli != 0;
-  const bool reported =
-      metric.value == &CardMetrics::capacity_bytes || metric.value == &CardMetrics::used_bytes;
+  const bool reported = metric.value == &CardMetrics::capacity_bytes ||
+                        metric.value == &CardMetrics::used_bytes || metric.value == &CardMetrics::full;
   return !reported || values.capacity_bytes != 0;
 }
 

@@ -370,6 +370,7 @@ void Controller::on_usage(nvme::Status status) {
   // counter decrease.
   if (card_.first_live_path() != &path_) return;
   card_.used_bytes.store(usage_.nuse);
+  card_.is_full.store(usage_.eviction.is_full());
   if (usage_.age.has_limit()) card_.oldest_age_ms.store(usage_.age.oldest_ms);
   if (bring_up_->info().local_offer) card_.lacks_locks.store(usage_.offer.lacks_locks != 0);
   using Report = nvme::EvictionReport;

@@ -146,6 +146,7 @@ void NvmeCard::on_path_changed() {
       path->controller->clear_probation();
   } else if (serving.load() == 0) {
     health.on_connected();
+    is_full.store(false);
     eviction_age_ms.store(0);
     logged_fault_ = recent_fault.at(workers[owner]->now());
     if (std::exchange(was_live_, true)) reconnects_.add();
@@ -214,6 +215,7 @@ CardSnapshot NvmeCard::snapshot() const {
   snapshot.used_bytes = used_bytes.load(std::memory_order_relaxed);
   if (snapshot.state == CardState::live) {
     snapshot.fault = recent_fault.at(monotonic_now());
+    snapshot.full = is_full ? 1 : 0;
     snapshot.eviction_age_ms = eviction_age_ms.load();
     snapshot.since_eviction_ms = since_eviction_ms.load();
     snapshot.max_age_ms = max_age_ms.load();

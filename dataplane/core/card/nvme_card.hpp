@@ -81,6 +81,7 @@ class NvmeCard : public std::enable_shared_from_this<NvmeCard> {
   std::atomic<bool> lacks_locks{false};  // see nvme::LocalOffer
   std::atomic<std::uint64_t> capacity_bytes{0};
   std::atomic<std::uint64_t> used_bytes{0};
+  std::atomic<bool> is_full{false};
   // 0 if the card has reported no eviction since it last became live.
   std::atomic<std::uint64_t> eviction_age_ms{0};
   std::atomic<std::uint64_t> since_eviction_ms{0};

@@ -209,6 +209,7 @@ Json to_json(const Subsystem& subsystem) {
     namespaces.push_back({{"nsid", entry.nsid},
                           {"capacity_bytes", entry.capacity_bytes},
                           {"used_bytes", entry.used_bytes},
+                          {"full", entry.eviction.is_full()},
                           {"eviction", to_json(entry.eviction)},
                           {"wear", to_json(entry.wear)},
                           {"age", to_json(entry.age)},

@@ -17,6 +17,8 @@ constexpr std::uint64_t kOrphanGraceDivisor = 16;
 // the previous block, which the gateway stores after that block's other fragments. The parent can therefore
 // be late by as many bytes as the gateway keeps in flight.
 constexpr std::uint64_t kFragmentGraceBytes = std::uint64_t{34} << 20U;
+// A card stays full until this part of its contents is gone, so that a few deletions do not change its state.
+constexpr std::uint64_t kRoomDivisor = 20;
 constexpr int kMaxWalkDepth = 1 << 16;
 // Estimated size of a std::set node, including malloc overhead.
 constexpr std::uint64_t kQueueEntryBytes = 64;
@@ -51,6 +53,7 @@ EvictionPolicy::Handle EvictionPolicy::insert(const nvme::KvKey& key, const Line
   account.generations[lineage.generation_tag()].bytes += bytes;
   account.bytes += bytes;
   bytes_ += bytes;
+  if (full_bytes_ != 0) full_bytes_ = std::max(full_bytes_, bytes_);
   ++size_;
 
   Handle handle = find(key, namespace_id);
@@ -126,7 +129,12 @@ nvme::KvKey EvictionPolicy::evict(Time now) noexcept {
   // A victim has children only if its own parent is absent. The children are then useless too, so
   // `missing_since` of 0 lets them be evicted without a grace period.
   remove(victim, /*missing_since=*/0);
+  mark_full();
   return key;
+}
+
+bool EvictionPolicy::is_full() const noexcept {
+  return full_bytes_ != 0 && bytes_ + full_bytes_ / kRoomDivisor >= full_bytes_ + shares_.retired_bytes();
 }
 
 std::uint64_t EvictionPolicy::hash(const nvme::KvKey& key) noexcept {

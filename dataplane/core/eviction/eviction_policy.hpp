@@ -69,6 +69,11 @@ class EvictionPolicy {
   }
   // Records that the values inserted so far were recovered from the drives, so their last use is unknown.
   void end_recovery() noexcept { age_meter_.set_recovered(position(clock_, tie_break_)); }
+  // Records that the card has no room for more than its present values. evict() implies this.
+  void mark_full() noexcept { full_bytes_ = bytes_; }
+  // Returns true if the card has run out of room, and no clear, deletion or expiry has made room since. The
+  // card's capacity cannot tell this, because headers, padding and garbage take a varying part of it.
+  [[nodiscard]] bool is_full() const noexcept;
 
   // Returns true if the namespace or tenant could keep `bytes` of new values among `room` bytes of contents,
   // without taking from the fair share of another.
@@ -143,6 +148,8 @@ class EvictionPolicy {
   std::uint32_t tie_break_{0};
   std::uint64_t size_{0};
   std::uint64_t bytes_{0};
+  // The peak of bytes_ since the last mark_full(), or 0 before the first.
+  std::uint64_t full_bytes_{0};
   std::uint64_t queued_{0};  // nodes in the accounts' queues
   EvictionAgeMeter age_meter_;
 };

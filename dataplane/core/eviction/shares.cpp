@@ -65,6 +65,7 @@ void Shares::follow_namespace(const nvme::NamespaceState& state, Time now) {
     if (!tenant.is_tenant() || collides || !member->account.generations.contains(tenant.live_tag)) continue;
     edit(member->id).generations.at(tenant.live_tag).set_live(tenant.parent_tag == state.live_tag, now);
   }
+  update_ranks();
 }
 
 void Shares::update_ranks() {
@@ -143,6 +144,8 @@ void Shares::rank(Entry& entry, GroupId group_id) {
   group.members.emplace(ranks.size, &entry);
   by_size_.emplace(group.size(), &group);
   by_age_.emplace(ranks.size.oldest_leaf, &entry);
+  ranks.retired_bytes = entry.account.bytes - entry.account.live_bytes();
+  retired_bytes_ += ranks.retired_bytes;
   if (const Account::Use* const leaf = entry.account.oldest_leaf(/*only_retired=*/true)) {
     ranks.retired_leaf = *leaf;
     retired_leaves_.insert(*leaf);
@@ -162,6 +165,7 @@ void Shares::unrank(Entry& entry) {
     by_size_.emplace(group.size(), &group);
   }
   by_age_.erase(ranks->size.oldest_leaf);
+  retired_bytes_ -= ranks->retired_bytes;
   if (ranks->retired_leaf) retired_leaves_.erase(*ranks->retired_leaf);
 }
 

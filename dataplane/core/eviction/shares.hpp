@@ -66,6 +66,8 @@ class Shares {
                           Time active_since) const noexcept;
   // Returns up to `limit` accounts, in ascending order of their ids from `first_id`.
   [[nodiscard]] std::vector<NamespaceUsage> usage(std::uint32_t first_id, std::size_t limit) const;
+  // Returns the bytes of the retired generations, as of each account's last ranking. A clear counts at once.
+  [[nodiscard]] std::uint64_t retired_bytes() const noexcept { return retired_bytes_; }
   [[nodiscard]] std::uint64_t memory_bytes() const noexcept;
   // Counts how often an account was ranked, which is all the work that depends on the number of accounts.
   [[nodiscard]] std::uint64_t rankings() const noexcept { return rankings_; }
@@ -95,6 +97,7 @@ class Shares {
   struct Ranks {
     Groups::iterator group;
     Size size;
+    std::uint64_t retired_bytes{0};
     std::optional<Account::Use> retired_leaf;
   };
   struct Entry {
@@ -120,6 +123,7 @@ class Shares {
   std::map<Size, const Group*> by_size_;
   std::map<Account::Use, const Entry*> by_age_;
   Account::Queue retired_leaves_;  // the oldest of each account
+  std::uint64_t retired_bytes_{0};
   std::uint64_t rankings_{0};
 };
 

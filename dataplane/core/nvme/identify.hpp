@@ -166,11 +166,16 @@ struct EvictionReport {
   static constexpr std::uint64_t kSignature = 0x5443'4956'4556'4B41;  // "AKVEVICT"
   static constexpr std::uint64_t kHasEvicted = 1;
   static constexpr std::uint64_t kLowerBound = 2;  // `idle_ms` is only a lower bound
+  static constexpr std::uint64_t kFull = 4;        // new values displace values that could still hit
 
   std::uint64_t signature{0};
   std::uint64_t flags{0};
   std::uint64_t idle_ms{0};  // mean time for which the evicted values had been unused
   std::uint64_t ms_since_eviction{0};
+
+  [[nodiscard]] constexpr bool is_full() const noexcept {
+    return signature == kSignature && (flags & kFull) != 0;
+  }
 };
 
 // Drive wear statistics, which follow EvictionReport in the vendor-specific bytes. The counters begin at 0

@@ -54,6 +54,29 @@ double idle_seconds(const EvictionPolicy& policy) {
   return std::chrono::duration<double>(policy.eviction_age().value().idle).count();
 }
 
+TEST_F(Policy, IsFullFromAnEvictionUntilDeletionsOrAClearMakeRoom) {
+  for (std::uint64_t block = 1; block <= 101; ++block)
+    add(block);
+  EXPECT_FALSE(policy.is_full());
+  evict(1);
+  policy.erase(handles.at(2));
+  EXPECT_TRUE(policy.is_full());
+
+  for (std::uint64_t block = 3; block <= 11; ++block)
+    policy.erase(handles.at(block));
+  EXPECT_FALSE(policy.is_full());
+  for (std::uint64_t block = 2; block <= 11; ++block)
+    add(block, 0, 2);
+  EXPECT_TRUE(policy.is_full());
+
+  set_live_tag(2, 1);
+  EXPECT_FALSE(policy.is_full());
+  evict(1);
+  EXPECT_FALSE(policy.is_full()) << "only cleared values are displaced";
+  evict(10);
+  EXPECT_TRUE(policy.is_full());
+}
+
 TEST_F(Policy, EvictionAgeCountsFromTheLastUseEvenWithoutWrites) {
   add(1);
   add(2);
