@@ -198,6 +198,16 @@ class IncompatibleClient:
     @property
     def reason(self) -> str: ...
 
+class OversizedValue:
+    """A value that was not stored because of its size. See the protobuf message of the same name."""
+
+    @property
+    def namespace(self) -> str: ...
+    @property
+    def value_bytes(self) -> int: ...
+    @property
+    def max_value_size(self) -> int: ...
+
 class Dataplane:
     """Listeners, workers and cards. Call `start` and `stop` once each."""
 
@@ -255,6 +265,9 @@ class Dataplane:
 
     def incompatible_clients(self) -> list[IncompatibleClient]:
         """Return the clients refused as incompatible in the last minute: at most 8, one per namespace."""
+
+    def oversized_value(self) -> OversizedValue | None:
+        """Return the largest value that was recently refused, for ten minutes after the refusal."""
 
     def set_memory_tier_size(self, size: int, max_reserve: int) -> None:
         """Set the memory tier's capacity and the most of it that may be ready pages. Does not block.

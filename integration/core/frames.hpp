@@ -139,6 +139,7 @@ class FrameCodec {
   // Increments for the next REPORT.
   uint64_t hits_discarded = 0;
   uint64_t puts_too_large = 0;
+  uint64_t largest_refused_bytes = 0;                             // Among `puts_too_large`.
   std::map<std::pair<std::string, uint16_t>, uint64_t> outcomes;  // By tenant and ReportBody::selector.
 
  private:
@@ -196,10 +197,11 @@ class FrameCodec {
     if (is_too_large(call, index)) {
       call.results[index] = code(EntryStatus::too_large);
       ++puts_too_large;
+      largest_refused_bytes = std::max<uint64_t>(largest_refused_bytes, call.values[index].size());
       shared_.diagnostics.count_and_log_once(
-          Counter::too_large_values, 1,
-          "Not storing a value; raise the gateway's max_value_size to at least ",
-          std::to_string(call.values[index].size()));
+          Counter::too_large_values, 1, "akv stores no value above the gateway's max_value_size: ",
+          "a value has " + std::to_string(call.values[index].size()) + " bytes, and the setting is " +
+              std::to_string(limits.max_value) + "; raise the setting, or store smaller values");
     } else {
       shared_.diagnostics.count_and_log_once(
           Counter::busy_values, 1,
@@ -294,11 +296,12 @@ class FrameCodec {
       const auto status = reply.at<EntryStatus>(i);
       if (status == EntryStatus::ok) {
         results[i] = code(status);
-      } else if (status == EntryStatus::too_large) {
+      } else if (call.opcode == Opcode::put && status == EntryStatus::too_large) {
         results[i] = code(status);
         shared_.diagnostics.count_and_log_once(
             Counter::too_large_values, 1,
-            "Not storing a value that exceeds half of a card, or of its namespace's share; raise --capacity");
+            "akv stores no value above half of a card, or of its namespace's share: ",
+            "a value has " + std::to_string(frame.buffers[i].length) + " bytes; raise --capacity");
       } else if (call.opcode == Opcode::put && status == EntryStatus::late) {
         mark_late(frame, i);
       } else if (call.opcode == Opcode::put && status != EntryStatus::not_stored &&

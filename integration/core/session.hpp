@@ -203,7 +203,11 @@ class Session {
       wire::ReportBody body{.hits_discarded = std::exchange(codec_.hits_discarded, 0),
                             .puts_too_large = std::exchange(codec_.puts_too_large, 0)};
       std::string tenant;
-      if (const auto first = codec_.outcomes.begin(); first != codec_.outcomes.end()) {
+      if (body.puts_too_large > 0) {
+        const uint64_t largest = std::exchange(codec_.largest_refused_bytes, 0);
+        body.selector = wire::kLargestValueSelector;
+        body.amount = static_cast<uint32_t>(std::min<uint64_t>(largest, UINT32_MAX));
+      } else if (const auto first = codec_.outcomes.begin(); first != codec_.outcomes.end()) {
         std::tie(tenant, body.selector) = first->first;
         body.amount = static_cast<uint32_t>(std::min<uint64_t>(first->second, UINT32_MAX));
         codec_.outcomes.erase(first);

@@ -139,6 +139,9 @@ inline constexpr std::array kEngineCounterNames{"restored_tokens", "prefill_save
                                                 "tokens_memory",   "tokens_drives",    "tokens_peers",
                                                 "tokens_computed"};
 
+// The selector of a REPORT whose amount is the size of the largest value among its `puts_too_large`.
+inline constexpr std::uint16_t kLargestValueSelector = 512;
+
 // The structures below are sent in their in-memory representation.
 static_assert(std::endian::native == std::endian::little);
 
@@ -199,7 +202,7 @@ struct ReportBody {
   std::uint64_t hits_discarded{0};
   std::uint64_t puts_too_large{0};
   std::uint32_t amount{0};
-  std::uint32_t selector{0};  // a MissReason or an EngineCounter; a newer client may send other values
+  std::uint32_t selector{0};  // a MissReason, an EngineCounter or kLargestValueSelector; others are ignored
 };
 
 inline constexpr std::size_t kHeaderBytes = sizeof(Header);

@@ -95,6 +95,9 @@ class Dataplane {
   [[nodiscard]] std::vector<IncompatibleClient> incompatible_clients() const {
     return shared_.incompatible_clients.recent(monotonic_now());
   }
+  [[nodiscard]] std::optional<OversizedValue> oversized_value() const {
+    return shared_.oversized_values.largest(monotonic_now());
+  }
   // Deletes some of a card's keys and returns their number. Puts the card into service if it is empty.
   // Throws std::runtime_error if the card or a worker fails.
   std::size_t erase_some(const std::string& serial);

@@ -325,6 +325,10 @@ void bind_dataplane(nb::module_& module) {
   nb::class_<gateway::IncompatibleClient>(module, "IncompatibleClient")
       .def_ro("namespace", &gateway::IncompatibleClient::namespace_name)
       .def_ro("reason", &gateway::IncompatibleClient::reason);
+  nb::class_<gateway::OversizedValue>(module, "OversizedValue")
+      .def_ro("namespace", &gateway::OversizedValue::namespace_name)
+      .def_ro("value_bytes", &gateway::OversizedValue::bytes)
+      .def_ro("max_value_size", &gateway::OversizedValue::max_value_size);
   nb::class_<Dataplane>(module, "Dataplane")
       .def("__init__", &make_dataplane, "settings"_a)
       .def("start", &Dataplane::start, nb::call_guard<nb::gil_scoped_release>())
@@ -337,6 +341,7 @@ void bind_dataplane(nb::module_& module) {
       .def("namespace_metrics", &namespace_metrics)
       .def("delivered_bytes", &Dataplane::delivered_bytes)
       .def("incompatible_clients", &Dataplane::incompatible_clients)
+      .def("oversized_value", &Dataplane::oversized_value)
       .def("set_secrets", &set_secrets, "secrets"_a)
       .def("names_with_secrets", &Dataplane::names_with_secrets)
       .def("publish_namespaces", &Dataplane::publish_namespaces, "named"_a, "unnamed"_a,

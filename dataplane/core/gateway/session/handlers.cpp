@@ -349,6 +349,11 @@ void Session::handle_report(const Frame& frame, const std::string& tenant) {
   context_.counters.add(Counter::hits_discarded, std::min(report.hits_discarded, most));
   context_.counters.add(Counter::puts, std::min(report.puts_too_large, most));
   context_.counters.add(Counter::puts_too_large, std::min(report.puts_too_large, most));
+  if (report.puts_too_large > 0) {
+    const std::uint32_t bytes = report.selector == wire::kLargestValueSelector ? report.amount : 0;
+    context_.shared.oversized_values.record(
+        {namespace_name_, bytes, limits().max_value, context_.reactor.now()});
+  }
   const std::uint32_t amount = std::min(report.amount, limits().max_keys);
   // The figures of a tenant for which there is no room still count for its namespace.
   const auto found = tenant.empty() ? nullptr : use_tenant(tenant);
@@ -567,6 +572,14 @@ void Session::request_finished(Request& request) {
   if (request.counted()) {
     request.keyspace->counters->count(request, duration);
     if (request.op == Op::get) context_.shared.delivered_bytes.count(request, request.fanout->cards());
+  }
+  if (request.op == Op::put) {
+    for (const Entry& entry : request.entries) {
+      if (entry.outcome != Outcome::too_large) continue;
+      const std::uint32_t setting = entry.buffer.size() > limits().max_value ? limits().max_value : 0;
+      context_.shared.oversized_values.record(
+          {namespace_name_, entry.buffer.size(), setting, context_.reactor.now()});
+    }
   }
   regions_.quarantine(request);
   append_result(request, output_);

@@ -42,6 +42,18 @@ std::vector<IncompatibleClient> IncompatibleClients::recent(TimePoint now) const
   return clients;
 }
 
+void OversizedValues::record(OversizedValue value) {
+  const std::lock_guard lock(mutex_);
+  // Replacing a record before it expires leaves no gap in the status while smaller values are refused.
+  const bool is_outdated = !largest_ || value.refused_at - largest_->refused_at > kLifetime / 2;
+  if (is_outdated || value.bytes >= largest_->bytes) largest_ = std::move(value);
+}
+
+std::optional<OversizedValue> OversizedValues::largest(TimePoint now) const {
+  const std::lock_guard lock(mutex_);
+  return largest_ && now - largest_->refused_at <= kLifetime ? largest_ : std::nullopt;
+}
+
 SharedState::SharedState(Limits initial_limits, Secrets namespace_secrets, std::uint64_t memory_bytes,
                          std::size_t workers)
     : Budgets{.arena = arena::Budget::make(memory_bytes),

@@ -8,6 +8,7 @@
 #include <map>
 #include <memory>
 #include <mutex>
+#include <optional>
 #include <string>
 #include <utility>
 #include <vector>
@@ -64,6 +65,28 @@ class IncompatibleClients {
   std::vector<IncompatibleClient> clients_;  // oldest first
 };
 
+// A value that was not stored because of its size.
+struct OversizedValue {
+  std::string namespace_name;
+  std::uint64_t bytes{0};           // 0 if a client before wire version 5 has withheld the value
+  std::uint64_t max_value_size{0};  // the setting if the value exceeds it, or 0 if the cards are too small
+  TimePoint refused_at;
+};
+
+// The largest value that was recently refused, which the gateway's status reports.
+class OversizedValues {
+ public:
+  // An operator looks for the cause of missing hits some time after the last prompt.
+  static constexpr std::chrono::minutes kLifetime{10};
+
+  void record(OversizedValue value);
+  [[nodiscard]] std::optional<OversizedValue> largest(TimePoint now) const;
+
+ private:
+  mutable std::mutex mutex_;
+  std::optional<OversizedValue> largest_;
+};
+
 // The budgets of all resources that sessions can exhaust.
 struct Budgets {
   // These budgets count bytes.
@@ -103,6 +126,7 @@ struct SharedState : Budgets {
   NamespaceTable namespaces;
   TenantTable tenants{namespaces};
   IncompatibleClients incompatible_clients;
+  OversizedValues oversized_values;
   std::vector<Counters> counters;             // per worker
   std::unique_ptr<memory::Tier> memory_tier;  // null without Limits::has_memory_tier
   BacklogSpace backlog;
