@@ -12,7 +12,14 @@ from clustercli.dashboard.graph import fabric_graph
 from clustercli.output import to_document
 from clustercli.render import traffic as render
 from clustercli.render.common import time_text
-from clustercli.render.health import STATUS_REQUESTS, fill, memory_tier_texts, notices, status_document
+from clustercli.render.health import (
+    STATUS_REQUESTS,
+    fill,
+    fill_text,
+    memory_tier_texts,
+    notices,
+    status_document,
+)
 from clustercli.render.max_age import max_age_texts
 from clustercli.render.tenants import tenant_documents, tenant_table
 from clustercli.render.traffic import MEASURES, Document
@@ -234,16 +241,18 @@ def _cards(title: str, cards: list[Document], series: Document | None, slots: Ma
         rows.append([name, states, *measures, *_usage(card), [card["reason"], small(location)]])
     share, amount = fill(cards)
     space = Tile(f"Fill of {title.lower()}", "unknown" if share is None else f"{share:.0%}", amount)
+    if any(card["full"] for card in cards if card["serving"]):
+        space = space._replace(caption=fill_text(cards))
     content = table(_CARD_HEADINGS, rows) if rows else empty("No host reports a card.")
     return title, content, [_ratio(title, [card["state"] for card in cards], HEALTHY), space]
 
 
 def _usage(card: Document) -> list[object]:
     """Return the cells for the fill, the eviction age and the wear."""
-    share, amount = fill([card])
+    share, _ = fill([card])
     if share is None:
         return ["unknown"] * len(_USAGE_HEADINGS)
-    bar = [element("progress", "", value=share), small(f"{amount} ({share:.0%})")]
+    bar = [element("progress", "", value=share), small(fill_text([card]))]
     if card["remote"]:
         return [bar, "-", "-"]
     rate, *details = render.wear_lines(card)

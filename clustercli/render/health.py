@@ -5,7 +5,7 @@ See docs/reference/json.md#akv-status.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict
 from operator import itemgetter
 from typing import Any, NamedTuple
@@ -29,7 +29,7 @@ STATUS_REQUESTS: dict[str, Message] = {
     "usage": cluster_pb2.GetCardUsageRequest(),
     "traffic": cache_pb2.GetTrafficRequest(),
 }
-_USAGE_KEYS = ("capacity_bytes", "used_bytes", "eviction", "wear", "age")
+_USAGE_KEYS = ("capacity_bytes", "used_bytes", "full", "eviction", "wear", "age")
 
 
 def status_document(responses: Mapping[str, Any], errors: Iterable[str]) -> Document:
@@ -121,6 +121,18 @@ def fill(cards: Iterable[Document]) -> tuple[float | None, str]:
     if len(known) < len(serving):
         text += f" on {len(known)} of {len(serving)} cards"
     return used / capacity, text
+
+
+def fill_text(cards: Sequence[Document]) -> str:
+    """Describe the space of the serving cards. A software card is full well below 100 %."""
+    share, amount = fill(cards)
+    if share is None:
+        return "unknown"
+    text = f"{amount} ({share:.0%})"
+    states = [card["full"] for card in cards if card["serving"]]
+    if all(states):
+        return f"{text}, full"
+    return f"{text}, {states.count(True)} of {len(states)} cards full" if any(states) else text
 
 
 def memory_tier_texts(tier: Document | None) -> tuple[str, str]:

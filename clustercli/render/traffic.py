@@ -292,6 +292,8 @@ def stats_tables(document: Document) -> RenderableType:
     for usage in document["usage"]:
         series, capacity = by_serial.get(usage["xdp_serial"]), usage["capacity_bytes"]
         fill = f"{usage['used_bytes'] / capacity:.0%} of {format_bytes(capacity)}" if capacity else "unknown"
+        if usage["full"]:
+            fill += ", full"
         _add_series(cards, usage["xdp_serial"], series, fill, eviction_text(usage))
 
     details = [*map(text_table, detail_tables(document)), *tenant_section(document["tenants"])]

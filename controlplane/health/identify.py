@@ -83,6 +83,7 @@ class SubsystemIdentity:
     # Usage statistics of the KV namespaces, which are ignored when identities are compared.
     capacity_bytes: int = field(default=0, compare=False)
     used_bytes: int = field(default=0, compare=False)
+    full: bool = field(default=False, compare=False)
     eviction: Eviction | None = field(default=None, compare=False)
     writes: DriveWrites | None = field(default=None, compare=False)
     age: AgeReport | None = field(default=None, compare=False)
@@ -185,6 +186,7 @@ class _Namespace(BaseModel):
     nguid: _Name | None
     capacity_bytes: NonNegativeInt = 0
     used_bytes: NonNegativeInt = 0
+    full: bool = False
     eviction: _EvictionReport | None = None
     wear: _WearReport | None = None
     age: AgeReport | None = None
@@ -218,6 +220,7 @@ def parse_identity(output: bytes) -> SubsystemIdentity:
         tuple(sorted(each.uuid or each.nguid or f"nsid {each.nsid}" for each in namespaces)),
         capacity_bytes=min(sum(each.capacity_bytes for each in namespaces), _MAX_UINT64),
         used_bytes=min(sum(each.used_bytes for each in namespaces), _MAX_UINT64),
+        full=any(each.full for each in namespaces),
         eviction=next((each.eviction.eviction() for each in namespaces if each.eviction), None),
         writes=next((each.wear.writes() for each in namespaces if each.wear), smart),
         age=next((each.age for each in namespaces if each.age), None),

@@ -39,6 +39,7 @@ async def read_usage(
         xdp_serial=serial,
         capacity_bytes=found.capacity_bytes,
         used_bytes=found.used_bytes,
+        full=found.full,
         eviction=pb.CardEviction(**asdict(found.eviction)) if found.eviction else None,
         wear=wear.record(found, time.time()),
         age=found.age.message() if found.age else None,

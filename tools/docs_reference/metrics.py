@@ -81,7 +81,7 @@ def _metrics_table(exposition: str) -> str:
 
 
 def _server_metrics() -> str:
-    stats = {"capacity": 0, "bytes": 0, "keys": 0, "evictions": 0, "age": {"limit_ms": 1000}}
+    stats = {"capacity": 0, "bytes": 0, "full": False, "keys": 0, "evictions": 0, "age": {"limit_ms": 1000}}
     drives = [{"path": "drive", "bytes_written": 0}]
     listed = ListedCard(
         device="xdp0",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from clustercli.render.health import fill, memory_tier_texts, notices
+from clustercli.render.health import fill_text, memory_tier_texts, notices
 from clustercli.render.max_age import max_age_texts
 from clustercli.render.status import stale_notice
 from clustercli.render.traffic import (
@@ -54,17 +54,12 @@ def _row(label: str, text: str, recent: str = "") -> str:
 def _summary(status: Document, cards: list[Document]) -> Iterator[str]:
     yield _row("Health:", status["health"] + (f" ({status['host']})" if status["host"] else ""))
     serving = [card for card in cards if card["serving"]]
-    yield _row("Space:", _fill(serving) if serving or not cards else "no card is in service")
+    yield _row("Space:", fill_text(serving) if serving or not cards else "no card is in service")
     yield _row("Memory:", _memory_tier(status["memory_tier"]))
     if status["max_age"]:
         yield _row("Max age:", "; ".join(max_age_texts(status["max_age"])))
     if traffic := status["traffic"]:
         yield _row("Engines:", _engines(traffic))
-
-
-def _fill(cards: list[Document]) -> str:
-    share, amount = fill(cards)
-    return "unknown" if share is None else f"{amount} ({share:.0%})"
 
 
 def _memory_tier(tier: Document | None) -> str:
@@ -127,7 +122,7 @@ def _read_time(numbers: Document | None) -> str:
 
 def _cards(cards: list[Document], host: str | None) -> Iterator[str]:
     for card in cards[:_MAX_LISTED]:
-        text = _fill([card]) if card["serving"] else "NOT SERVING"
+        text = fill_text([card]) if card["serving"] else "NOT SERVING"
         if card["serving"] and card["eviction"] and card["eviction"]["idle_seconds"] is not None:
             text += f", evictions: {eviction_text(card)}"
         if card["state"] != HEALTHY:
@@ -157,7 +152,7 @@ def _peers(peers: list[Document], cards: list[Document]) -> Iterator[str]:
     for peer in sorted(peers, key=lambda peer: peer["state"] == CONNECTED)[:_MAX_LISTED]:
         text = peer["state"]
         if serving := [card for card in cards if card["serial"] in peer["serials"] and card["serving"]]:
-            text += f", {_fill(serving)}"
+            text += f", {fill_text(serving)}"
         elif peer["state"] == CONNECTED and not peer["serials"]:
             text += ", no drives"
         yield f"Peer {peer_text(peer)}: {text}"

@@ -18,6 +18,11 @@ from controlplane.server.health.snapshot import CardState, Snapshot
 _CARD_METRICS: dict[str, tuple[type[GaugeMetricFamily | CounterMetricFamily], str, str]] = {
     "capacity": (GaugeMetricFamily, "akv_card_capacity_bytes", "Space for values on the card's drives."),
     "bytes": (GaugeMetricFamily, "akv_card_used_bytes", "Space that the card's values occupy."),
+    "full": (
+        GaugeMetricFamily,
+        "akv_card_full",
+        "1 while the card is full, so that new values evict others.",
+    ),
     "keys": (GaugeMetricFamily, "akv_card_values", "Values that the card holds."),
     "evictions": (CounterMetricFamily, "akv_card_evictions", "Values that the card evicted to make room."),
 }

@@ -186,6 +186,7 @@ def test_size_of_an_unreachable_card_is_unknown(tmp_path: Path) -> None:
     assert set(status.card_metric_help) - set(status.cards[0].metrics) == {
         "capacity_bytes",
         "used_bytes",
+        "full",
         *EVICTION_METRICS,
         *WEAR_METRICS,
         *AGE_METRICS,

@@ -63,6 +63,15 @@ def test_full_cache_is_healthy() -> None:
         assert text in screen
 
 
+def test_space_counts_the_full_cards_that_serve() -> None:
+    responses = full_cache(cards=3, sick=1)
+    [usage] = (response for response in responses if isinstance(response, pb.GetCardUsageResponse))
+    usage.cards[0].full = usage.cards[2].full = True
+    assert "2 TiB used (100%), 1 of 2 cards full\n" in status(*responses)[1]
+    usage.cards[1].full = True
+    assert "2 TiB used (100%), full\n" in status(*responses)[1]
+
+
 @pytest.mark.parametrize(("sick", "expected"), [(1, "degraded"), (64, "critical")])
 def test_many_cards_fit_one_screen_with_the_sick_cards_first(sick: int, expected: str) -> None:
     health, screen = status(*full_cache(64, sick))

@@ -134,7 +134,7 @@ TYPES = {
     **dict.fromkeys(("capacity_bytes", "used_bytes", "blocks", "read_bytes", "written_bytes"), "int"),
     **dict.fromkeys(("dwpd", "rated_dwpd", "amplification"), "float"),
     **dict.fromkeys(("gateway_id", "hostname", "certificate", "error"), "str"),
-    **dict.fromkeys(("late", "lacks_gateway", "lower_bound", "in_memory", "above_rating"), "bool"),
+    **dict.fromkeys(("late", "lacks_gateway", "full", "lower_bound", "in_memory", "above_rating"), "bool"),
     **dict.fromkeys(("over_quota", "models", "differing_parts", "unencrypted_paths"), "list of str"),
     **dict.fromkeys(("missed_blocks", "parts", "drives"), "object"),
     **dict.fromkeys(("engines", "unlisted_engine_groups"), "int"),
