@@ -10,6 +10,7 @@ import json
 import os
 import threading
 from collections import Counter
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
@@ -26,6 +27,8 @@ from dataplane.generations import GenerationStore
 # A JSON list of the tenants' full names, and then of the namespaces, that have had a client on this gateway,
 # each with the most recent one last. No block depends on the file, so a damaged file counts as empty.
 NAMES_FILE = "namespace_names"
+# An empty file, with which `akv serve` states that NAMES_FILE has the name of every block on its cards.
+COMPLETE_FILE = "names_complete"
 # Together, these are as many as a card keeps shares for.
 MAX_NAMESPACES = 16_384
 MAX_TENANTS = 49_152
@@ -38,10 +41,23 @@ log = get_logger("dataplane")
 
 def read_names(state_dir: Path) -> list[str]:
     """Return the full names of the tenants and namespaces that have had a client on the gateway."""
+    return _load(state_dir) or []
+
+
+def has_complete_names(state_dir: Path) -> bool:
+    """Return True if a name that `read_names` lacks has had no client, and has no blocks."""
+    names = _load(state_dir)
+    if names is None or not (state_dir / COMPLETE_FILE).exists():
+        return False
+    tenants = sum(map(is_tenant, names))
+    return tenants < MAX_TENANTS and len(names) - tenants < MAX_NAMESPACES
+
+
+def _load(state_dir: Path) -> list[str] | None:
     try:
         return keep_recent(_NAMES.validate_json((state_dir / NAMES_FILE).read_bytes()))
     except (OSError, ValueError):
-        return []
+        return None
 
 
 def keep_recent(names: list[str]) -> list[str]:
@@ -75,8 +91,9 @@ class NamespacePublisher:
         self._dataplane = dataplane
         self._generations = generations
         self._path = state_dir / NAMES_FILE
-        self._served = read_names(state_dir)
-        self._saved = set(self._served)
+        loaded = _load(state_dir)
+        self._served = loaded or []
+        self._saved = None if loaded is None else set(loaded)
         self._save_lock = threading.Lock()
         self._changed = asyncio.Event()
         self._log_limiter = LogRateLimiter()
@@ -97,6 +114,11 @@ class NamespacePublisher:
             loop.remove_reader(descriptor)
             self._add_opened()
             self._save()
+
+    def add_name(self, name: str) -> None:
+        """Treat a namespace or a tenant as if it had just had a client."""
+        self._served = keep_recent([*(other for other in self._served if other != name), name])
+        self._changed.set()
 
     def _on_change(self) -> None:
         os.eventfd_read(self._dataplane.namespaces.change_fd)
@@ -132,7 +154,9 @@ class NamespacePublisher:
             try:
                 write_atomically(self._path, json.dumps(served), 0o600)
             except OSError as error:
-                if self._log_limiter.admit(None) is not None:
+                with suppress(OSError):
+                    self._path.with_name(COMPLETE_FILE).unlink()
+                if served and self._log_limiter.admit(None) is not None:
                     reason = write_failure(self._path, error)
                     log.warning("Names of namespaces not saved", file=str(self._path), reason=reason)
             else:

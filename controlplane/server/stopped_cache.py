@@ -20,6 +20,7 @@ from controlplane.base.files import MARKER, try_lock
 from controlplane.base.trusted_paths import require_trusted, resolve_trusted
 from controlplane.gateway.saved_plan import PLAN_FILE
 from controlplane.gateway.server_paths import (
+    DIRECTORY_VARIABLE,
     EARLIER_DIRECTORY,
     HOST_DIRECTORY_PREFIX,
     ServerPaths,
@@ -40,10 +41,11 @@ from controlplane.server.host_directory import refuse_other_host
 from controlplane.server.later_files import later_state_files
 from controlplane.server.spare import remove_moved_parts
 from controlplane.server.volumes import is_in_memory
+from dataplane.namespaces import COMPLETE_FILE, NAMES_FILE
 from dataplane.saved_generations import GenerationsFile
 
 # The files in `ServerPaths.work` that describe the cards, or the engines that have used them.
-_WORK_FILES = ("baseline.json", "engines.json", "namespace_names", PLAN_FILE, "wear.json")
+_WORK_FILES = ("baseline.json", "engines.json", COMPLETE_FILE, NAMES_FILE, PLAN_FILE, "wear.json")
 _POLL_SECONDS = 0.1
 
 
@@ -82,6 +84,27 @@ def default_directories() -> list[ServerPaths]:
     patterns = (f"{HOST_DIRECTORY_PREFIX}*/{DRIVES_FILE}", f"{EARLIER_DIRECTORY}/{DRIVES_FILE}")
     lists = sorted(file for pattern in patterns for file in user_cache().glob(pattern))
     return [own, *(ServerPaths.inside(file.parent) for file in lists if file.parent != own.state)]
+
+
+def is_server_directory(paths: ServerPaths) -> bool:
+    """Return True if a server has run in the directory, or has prepared it."""
+    return any(map(os.path.exists, (paths.server_lock, paths.state / DRIVES_FILE, paths.work / MARKER)))
+
+
+def no_cache_text(paths: ServerPaths) -> str:
+    """Explain a `--dir` for which `is_server_directory` is False."""
+    if not os.path.lexists(paths.state):
+        problem = "does not exist"
+    elif paths.state.is_dir() and not os.access(paths.state, os.X_OK):
+        problem = "is not readable by this user"
+    elif paths.state.name == CARD_FILE or os.path.lexists(paths.state / CARD_FILE):
+        problem = "is a drive of a cache, and not the directory of its server"
+    else:
+        problem = "holds no cache"
+    return (
+        f"{paths.state} {problem}; pass the --dir or {DIRECTORY_VARIABLE} of `akv serve` or `akv run`, or "
+        "none if that command has none"
+    )
 
 
 def find_drives(paths: ServerPaths) -> list[StoredDrive]:

@@ -81,7 +81,7 @@ def status(
 
     While the server is stopped, show the cache's files and their size instead.
 
-    Exit codes: 0 healthy, 1 an alarm is active or a check failed, 2 usage error, 3 the server is unreachable.
+    Exit codes: 0 healthy, 1 an alarm is active or a check failed, 2 usage error, 3 stopped or unreachable.
     """
     show_stopped = partial(_show_stopped, directory, as_json=as_json)
     with _session(context, directory, timeout, as_json=as_json, if_not_running=show_stopped):
@@ -94,7 +94,8 @@ def status(
 def _show_stopped(directory: Path | None, *, as_json: bool) -> None:
     from akv.cli.commands.stopped_status import print_stopped_status  # noqa: PLC0415 - slow import
 
-    print_stopped_status(_named(directory), as_json=as_json)
+    if print_stopped_status(_named(directory), as_json=as_json):
+        raise typer.Exit(EXIT_UNREACHABLE)
 
 
 def dashboard(
@@ -149,6 +150,8 @@ def clear_namespace(
 ) -> None:
     """Make every block of a namespace unreachable, or with --tenant only one tenant's blocks.
 
+    If akv knows that no client has used the name, it records the clear, but the exit code is 1.
+
     The server may be stopped. Its peers then get the clear only at its next start, so the exit code is 1.
     """
 
@@ -185,15 +188,17 @@ def prune_namespaces(directory: Directory = None, yes: Yes = False, as_json: Jso
     With --peers, stop all servers and prune each of them, because a server adopts its peers' records again.
     In a cluster, run `clustercli namespace prune` instead.
     """
-    from controlplane.server.stopped_cache import forget_clears, has_clears  # noqa: PLC0415 - slow import
+    from controlplane.server import stopped_cache  # noqa: PLC0415 - slow import
 
-    named = directory or os.environ.get(DIRECTORY_VARIABLE)
-    paths = ServerPaths.inside(Path(named)) if named else default_paths()
-    is_pruned = has_clears(paths)
+    named = _named(directory)
+    paths = ServerPaths.inside(named) if named else default_paths()
+    is_pruned = stopped_cache.has_clears(paths)
+    if named and not stopped_cache.is_server_directory(paths):
+        raise ServerError(stopped_cache.no_cache_text(paths))
     if is_pruned:
         if not yes:
             confirm(f"Every namespace of the server in {paths.state} loses its blocks.", '"prune"', "prune")
-        forget_clears(paths)
+        stopped_cache.forget_clears(paths)
     if as_json:
         typer.echo(json.dumps({"directory": str(paths.state), "pruned": is_pruned}, indent=2))
     elif is_pruned:
@@ -250,8 +255,26 @@ def _exit_on_call_error() -> Iterator[None]:
 
 def _connect(directory: Path | None, timeout: float | None, *, as_json: bool) -> Session:
     socket = _find_api_socket(directory)
-    _require_reachable(socket)
+    try:
+        _require_reachable(socket)
+    except _NotRunningError:
+        if named := _named(directory):
+            raise _absent_server_error(ServerPaths.inside(named)) from None
+        raise
     return _new_session(socket, timeout, as_json)
+
+
+def _absent_server_error(paths: ServerPaths) -> CallError:
+    """Say why no server answers in the directory that the user has named."""
+    from controlplane.server import stopped_cache  # noqa: PLC0415 - slow import
+
+    if not stopped_cache.is_server_directory(paths):
+        return CallError(stopped_cache.no_cache_text(paths), EXIT_UNREACHABLE)
+    return _NotRunningError(
+        f"the server in {paths.state} is stopped, or is still starting; start `akv serve` with this --dir",
+        EXIT_UNREACHABLE,
+        transient=True,
+    )
 
 
 def _new_session(socket: Path, timeout: float | None, as_json: bool) -> Session:
@@ -270,6 +293,8 @@ def _find_api_socket(directory: Path | None) -> Path:
     """
     if named := directory or os.environ.get(DIRECTORY_VARIABLE):
         paths = ServerPaths.inside(Path(named))
+        if paths.state == SYSTEM_PATHS.state and may_be_served(SYSTEM_PATHS.api_socket):
+            return SYSTEM_PATHS.api_socket  # Root's default server has its sockets in another directory.
         _refuse_gateway_without_api(paths)
         return paths.api_socket
     for socket in (default_paths().api_socket, SYSTEM_PATHS.api_socket, ADMIN_SOCKET):

@@ -19,7 +19,13 @@ from controlplane.base.units import format_bytes
 from controlplane.gateway.server_paths import DIRECTORY_VARIABLE, ServerPaths
 from controlplane.server.drives.saved import saved_cards
 from controlplane.server.errors import ServerError
-from controlplane.server.stopped_cache import Removal, default_directories, lock_stopped
+from controlplane.server.stopped_cache import (
+    Removal,
+    default_directories,
+    is_server_directory,
+    lock_stopped,
+    no_cache_text,
+)
 
 _EXIT_DECLINED = 1
 
@@ -55,7 +61,7 @@ def remove(
     # that will start again.
     copies = [] if others or directory else find_unused_copies()
     messages = sys.stderr if as_json else sys.stdout
-    for line in _describe(removal, copies, others):
+    for line in _describe(removal, copies, others, is_named=directory is not None):
         print(escape_controls(line), file=messages)
     if removal.inodes or copies:
         if not yes:
@@ -90,7 +96,9 @@ def _has_cache(paths: ServerPaths) -> bool:
         return False
 
 
-def _describe(removal: Removal, copies: Sequence[Path], others: Sequence[ServerPaths]) -> Iterator[str]:
+def _describe(
+    removal: Removal, copies: Sequence[Path], others: Sequence[ServerPaths], *, is_named: bool
+) -> Iterator[str]:
     deleted = [drive_text(drive_document(drive)) for drive in removal.drives if drive.obstacle is None]
     deleted += map(str, removal.records)
     deleted += [f"{copy}: {format_bytes(_size_of(copy))}, a copy of the client" for copy in copies]
@@ -99,6 +107,8 @@ def _describe(removal: Removal, copies: Sequence[Path], others: Sequence[ServerP
         kept.append(f"{removal.paths.work}: the server's keys and its record of cleared namespaces")
     kept += [f"{other.state}: another cache; see `{remove_command(str(other.state))}`" for other in others]
     yield "To delete:" if deleted else f"There is nothing to delete in {removal.paths.state}."
+    if is_named and not is_server_directory(removal.paths):
+        yield f"{no_cache_text(removal.paths)}."
     yield from (f"  {line}" for line in deleted)
     if kept:
         yield "To keep:"

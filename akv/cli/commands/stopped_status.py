@@ -16,22 +16,33 @@ from controlplane.gateway.server_paths import DIRECTORY_VARIABLE, ServerPaths, d
 from controlplane.model.max_age import format_max_age
 from controlplane.server.drives.saved import load_drives
 from controlplane.server.errors import ServerError
-from controlplane.server.stopped_cache import StoredDrive, default_directories, find_drives, lock_stopped
+from controlplane.server.stopped_cache import (
+    StoredDrive,
+    default_directories,
+    find_drives,
+    is_server_directory,
+    lock_stopped,
+)
 
 
-def print_stopped_status(directory: Path | None, *, as_json: bool) -> None:
-    """Print the caches in `directory`, or in the default directories. Print nothing if a server may run."""
-    document = _document([ServerPaths.inside(directory)] if directory else default_directories())
-    if document is not None:
-        print(json.dumps(document, indent=2) if as_json else _text(escape_document(document)))
+def print_stopped_status(directory: Path | None, *, as_json: bool) -> bool:
+    """Print the caches in `directory`, or in the default directories. Print nothing if a server may run.
 
-
-def _document(directories: Sequence[ServerPaths]) -> Document | None:
+    Returns:
+        True if the output describes a stopped server, and False if the user may mean another server.
+    """
+    directories = [ServerPaths.inside(directory)] if directory else default_directories()
     try:
         with lock_stopped(directories[0]):
             pass  # Release the lock before the drives are read, which would delay a server's start.
     except ServerError:
-        return None
+        return False
+    document = _document(directories)
+    print(json.dumps(document, indent=2) if as_json else _text(escape_document(document)))
+    return bool(document["caches"]) or is_server_directory(directories[0])
+
+
+def _document(directories: Sequence[ServerPaths]) -> Document:
     caches = []
     for paths in directories:
         with suppress(ServerError):
@@ -50,6 +61,7 @@ def drive_document(drive: StoredDrive) -> Document:
         "in_memory": drive.in_memory,
         "device": drive.is_device,
         "current": drive.is_current,
+        "in_use": drive.is_in_use,
     }
 
 
@@ -76,6 +88,8 @@ def drive_text(drive: Document) -> str:
         return f"{drive['path']}: missing or unreadable"
     place = "on a block device" if drive["device"] else "on disk"
     text = f"{drive['path']}: {format_bytes(drive['bytes'])} {'in RAM' if drive['in_memory'] else place}"
+    if drive["in_use"]:
+        return f"{text}, in use by another server"
     return text if drive["current"] else f"{text}, from an earlier run"
 
 

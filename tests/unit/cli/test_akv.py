@@ -67,14 +67,26 @@ def test_bad_input_is_explained(
 @pytest.mark.parametrize(
     "command", ["stats", "status", "dashboard", "namespace list", "namespace clear chat"]
 )
-def test_stopped_server_is_named_by_option_or_variable(
+def test_directory_without_a_cache_is_named_by_option_or_variable(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], command: str
 ) -> None:
     monkeypatch.setenv("AKV_DIR", "/variable")
     assert run_akv(*command.split()) == 3
-    assert "/variable/server.sock" in capsys.readouterr().err
+    assert "/variable does not exist" in capsys.readouterr().err
     assert run_akv(*command.split(), "--dir=/option") == 3
-    assert "/option/server.sock" in capsys.readouterr().err
+    assert "/option does not exist" in capsys.readouterr().err
+    assert run_akv(*command.split(), "--dir", Path(__file__).parent) == 3
+    output = capsys.readouterr()
+    assert (output.out, "holds no cache" in output.err) == ("", True)
+
+
+@pytest.mark.parametrize("arguments", [("chat", "--tenant=a:b"), ("chat", "--tenant="), ("",), ("a\x1fb",)])
+def test_invalid_name_to_clear_is_a_usage_error(arguments: tuple[str, ...]) -> None:
+    assert run_akv("namespace", "clear", "--dir=/option", *arguments) == 2
+
+
+def test_prune_refuses_a_directory_without_a_cache() -> None:
+    assert run_akv("namespace", "prune", "--yes", "--dir=/option") == 2
 
 
 def test_gateway_of_a_cluster_is_not_reported_as_stopped(
