@@ -58,6 +58,8 @@ class GenerationStore:
         self._count_adopted()
         self._recorded: dict[str, _RecordedClear] = {}
         self._lock = asyncio.Lock()
+        self._saved_number = 0
+        self._written = asyncio.Event()
         self._failing = False
         self._unreported = asyncio.Event()
         self._log_limiter = LogRateLimiter(burst=10)
@@ -80,6 +82,14 @@ class GenerationStore:
         """Save the clears in the table now, for a caller that does not `run`. Raises OSError on failure."""
         async with self._lock:
             await self._write(self._state)
+
+    async def clear(self, name: str) -> bool:
+        """Clear a namespace or a tenant, and wait until `run` has saved it. False means no record is left."""
+        if (number := self._table.clear(name)) is None:
+            return False
+        while self._saved_number < number:
+            await take_event(self._written, RETRY_SECONDS)
+        return True
 
     async def apply(self, cluster_uuid: str, shared: plan_pb2.GenerationTable) -> None:
         """Switch to a cluster's generations, unless the same or a later revision of them is in use."""
@@ -255,6 +265,8 @@ class GenerationStore:
         self._count_adopted()
         await asyncio.to_thread(self._file.write, self._state)
         self._table.set_saved(number)
+        self._saved_number = number
+        self._written.set()
 
 
 def _forgotten_clears(old: SavedGenerations, new: SavedGenerations) -> set[str]:

@@ -9,13 +9,13 @@ from typing import Annotated, Any
 import typer
 
 from akv.v1 import cache_pb2
-from clustercli.call import EXIT_FAILED, CallError
+from clustercli.call import EXIT_FAILED, EXIT_USAGE, CallError
 from clustercli.groups import new_group
 from clustercli.output import escape_controls, to_document
 from clustercli.render import cache as render_cache
 from clustercli.render.tenants import tenant_documents
-from clustercli.session import WRITE_SECONDS, Session, WatchEvery, WatchFlag, Yes, confirm, session_of
-from controlplane.model.namespace_names import full_name, is_tenant, split_name
+from clustercli.session import WRITE_SECONDS, Output, Session, WatchEvery, WatchFlag, Yes, confirm, session_of
+from controlplane.model.namespace_names import check_own_name, full_name, split_name
 
 Name = Annotated[str, typer.Argument(help="The namespace.")]
 Tenant = Annotated[
@@ -52,7 +52,10 @@ def list_namespaces(
 
 
 def clear(context: typer.Context, name: Name, tenant: Tenant = None) -> None:
-    """Make every block of a namespace unreachable, or with --tenant only one tenant's blocks."""
+    """Make every block of a namespace unreachable, or with --tenant only one tenant's blocks.
+
+    If akv knows that no client has used the name, it records the clear, but the exit code is 1.
+    """
     session = session_of(context)
     request = cache_pb2.ClearNamespaceRequest(name=name_to_clear(name, tenant))
     show_cleared(session, session.call("namespace clear", request, WRITE_SECONDS))
@@ -60,8 +63,10 @@ def clear(context: typer.Context, name: Name, tenant: Tenant = None) -> None:
 
 def name_to_clear(name: str, tenant: str | None) -> str:
     """Return the namespace's name or the tenant's full name. Raises CallError if a name is invalid."""
-    if is_tenant(name):
-        raise CallError("namespace clear: the name has the control character U+001F; remove it", EXIT_FAILED)
+    try:
+        check_own_name(name)
+    except ValueError as error:
+        raise CallError(f"namespace clear: the name {error}", EXIT_USAGE) from None
     if tenant is None:
         return name
     from akv_client.tenant_names import check_tenant_name  # noqa: PLC0415 - slow import
@@ -69,19 +74,24 @@ def name_to_clear(name: str, tenant: str | None) -> str:
     try:
         check_tenant_name(tenant, name)  # An empty value must not clear the whole namespace.
     except ValueError as error:
-        raise CallError(f"namespace clear: --tenant: {error}", EXIT_FAILED) from None
+        raise CallError(f"namespace clear: --tenant: {error}", EXIT_USAGE) from None
     return full_name(name, tenant)
 
 
-def show_cleared(
-    session: Session, response: cache_pb2.ClearNamespaceResponse, *, is_stopped: bool = False
-) -> None:
+def show_cleared(session: Session, response: cache_pb2.ClearNamespaceResponse) -> None:
+    """Show the result of a clear. Raises CallError if no client has used the name."""
     name, tenant = split_name(response.namespace.name)
-    document = to_document(response.namespace)
+    document = to_document(response.namespace) | to_document(response.name_check)
     if tenant:
         document |= {"name": name, "tenant": tenant}
-    session.show(document, partial(render_cache.cleared_text, program=session.program, is_stopped=is_stopped))
+    similar = map(split_name, response.name_check.similar_names)
+    document["similar_names"] = [{"name": other, "tenant": part or None} for other, part in similar]
+    is_unused = document["used"] is False
+    if session.output is Output.JSON or not is_unused:
+        session.show(document, partial(render_cache.cleared_text, program=session.program))
     warn_unmarked(session, response)
+    if is_unused:
+        raise CallError(render_cache.unused_text(document, session.program), EXIT_FAILED)
 
 
 def warn_unmarked(session: Session, response: cache_pb2.ClearNamespaceResponse) -> None:

@@ -11,6 +11,8 @@ from clustercli.render.status import GATEWAYS_UNKNOWN
 from clustercli.render.tenants import tenant_section
 from controlplane.base.units import format_bytes
 
+_BEFORE_LISTING = "Only a clear of the whole namespace reaches what was stored before the tenant was listed."
+
 
 def namespaces_table(document: dict[str, Any], *, all_tenants: bool = False) -> RenderableType:
     headings = ("name", "on the cards", "last cleared", "gateways with clients", "gateways behind", "models")
@@ -38,22 +40,36 @@ def namespaces_table(document: dict[str, Any], *, all_tenants: bool = False) -> 
     return Group(table, *tenant_section(document["tenants"], lists_all=all_tenants), *notes)
 
 
-def cleared_text(entry: dict[str, Any], program: str = "clustercli", *, is_stopped: bool = False) -> str:
+def cleared_text(entry: dict[str, Any], program: str = "clustercli") -> str:
     name, tenant = entry["name"], entry.get("tenant")
     text = f"Tenant {tenant} of namespace {name} is cleared." if tenant else f"Namespace {name} is cleared."
-    if is_stopped:
-        text += f" The server is stopped, so check the name with `{program} namespace list`."
-    elif entry["gateways"] == 0:
-        text += f" It has no client now, so check its name with `{program} namespace list`."
-    else:
+    if entry["used"] is None:
+        cause = entry["doubt"] or "the host runs an earlier release"
+        text += f" The name could not be checked, because {cause}; {_name_advice(entry, program)}."
+    elif entry["gateways"] != 0:
         text += f" `{program} namespace list` shows whether any gateway is still behind."
     if tenant:
         text += (
-            "\nOnly a clear of the whole namespace reaches what was stored before the tenant was listed."
+            f"\n{_BEFORE_LISTING}"
             "\nA running engine still has the tenant's prompts in its own GPU cache. Give the tenant a new "
             "cache_salt, or reset that cache."
         )
     return text
+
+
+def unused_text(entry: dict[str, Any], program: str) -> str:
+    name, tenant = entry["name"], entry.get("tenant")
+    subject = f"tenant {tenant!r} of namespace {name!r}" if tenant else f"namespace {name!r}"
+    text = f"no client has used the {subject}, so its clear is recorded but reaches no block"
+    text += f"; {_name_advice(entry, program)}"
+    return f"{text}. {_BEFORE_LISTING}" if tenant else text
+
+
+def _name_advice(entry: dict[str, Any], program: str) -> str:
+    if similar := entry["similar_names"]:
+        kind = "tenants" if similar[0]["tenant"] else "namespaces"
+        return f"similar {kind}: {', '.join(repr(row['tenant'] or row['name']) for row in similar)}"
+    return f"see the names in `{program} namespace list`"
 
 
 def unmarked_text(path: str, reason: str, program: str) -> str:

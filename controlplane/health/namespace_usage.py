@@ -26,10 +26,12 @@ class NamespaceUsage:
     Attributes:
         unreported_cards: The serials of the cards that are missing from the sums.
         names: The namespaces and tenants that have blocks, and whose names some card knows.
+        served: The names that have had a client, with or without blocks, as gateways have told the cards.
     """
 
     unreported_cards: set[str]
     names: set[str] = field(default_factory=set)
+    served: set[str] = field(default_factory=set)
     live: Counter[int] = field(default_factory=Counter)
     retired: Counter[int] = field(default_factory=Counter)
 
@@ -39,7 +41,9 @@ class NamespaceUsage:
             self.live[stored.id] += stored.live_bytes
             self.retired[stored.id] += stored.retired_bytes
             if is_namespace_name(stored.name) and namespace_id(stored.name) == stored.id:
-                self.names.add(stored.name)
+                self.served.add(stored.name)
+                if stored.live_bytes or stored.retired_bytes:
+                    self.names.add(stored.name)
 
     def describe(self, namespaces: Iterable[pb.CacheNamespace]) -> pb.ListNamespacesResponse:
         """Return `split_tenants` with the bytes, which stay unset unless every card has reported."""

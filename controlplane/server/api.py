@@ -18,13 +18,14 @@ from controlplane.base.rpc import Call, Method, Service
 from controlplane.base.unix_sockets import unix_target
 from controlplane.gateway.dataplane import DataplaneError
 from controlplane.health.identify import CardIdentifier
-from controlplane.health.namespace_usage import NamespaceUsageReader
+from controlplane.health.namespace_usage import NamespaceUsage, NamespaceUsageReader
 from controlplane.server.components import Server
 from controlplane.server.gateway import Gateway
 from controlplane.server.health.alarms import list_alarms
 from controlplane.server.health.cards import list_cards
 from controlplane.server.health.checks import check_server
 from controlplane.server.health.observer import observe
+from controlplane.server.name_record import check_running
 from controlplane.server.namespaces import clear_namespace, list_namespaces
 
 _MAX_CALLS = 32
@@ -49,11 +50,14 @@ class _Handlers:
             traffic.from_peers.CopyFrom(self._server.peer_reads.summary(traffic.cluster.total.read_bytes))
         return traffic
 
-    async def list_namespaces(self, _call: Call) -> cache_pb2.ListNamespacesResponse:
+    async def _read_cards(self) -> NamespaceUsage:
         cards = {card.serial: (card.spec.nqn, card.addresses) for card in self._server.cards}
         for peer in self._server.discovery.peers if self._server.discovery else ():
             cards |= {card.serial: (card.nqn, sorted(card.paths)) for card in peer.cards}
-        usage = await self._namespace_usage.read(cards)
+        return await self._namespace_usage.read(cards)
+
+    async def list_namespaces(self, _call: Call) -> cache_pb2.ListNamespacesResponse:
+        usage = await self._read_cards()
         namespaces = await list_namespaces(self._gateway, self._server.discovery, usage.names)
         return usage.describe(namespaces.values())
 
@@ -65,12 +69,17 @@ class _Handlers:
         if not self._server.start_grace.expired:
             with suppress(DataplaneError):  # The clear reports a dataplane that has failed to start.
                 await self._gateway.client.get_plan(_START_SECONDS)
-        namespace = await clear_namespace(self._gateway, self._server.discovery, call.request.name)
+        name = call.request.name
+        # The check comes first, because the cards evict cleared blocks before all others.
+        check = await check_running(self._server, self._gateway, await self._read_cards(), name)
+        namespace = await clear_namespace(self._gateway, self._server.discovery, name, was_used=check.used)
         unmarked = dict(await self._server.clear_marker.update())
         for card in self._server.cards:
             if not await card.is_live():
                 unmarked |= {str(drive.path): "its card is not running" for drive in card.spec.drives}
-        return cache_pb2.ClearNamespaceResponse(namespace=namespace, unmarked_drives=unmarked)
+        return cache_pb2.ClearNamespaceResponse(
+            namespace=namespace, unmarked_drives=unmarked, name_check=check
+        )
 
     async def get_card_usage(self, _call: Call) -> pb.GetCardUsageResponse:
         own, status = await asyncio.gather(self._server.usage(), self._gateway.status())

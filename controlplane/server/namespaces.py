@@ -9,16 +9,10 @@ import asyncio
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
-import akv_client
-
 from akv.v1 import cache_pb2 as pb
 from controlplane.base.backoff import Deadline
-from controlplane.base.config.errors import ConfigError
 from controlplane.base.disk_errors import error_text, require_free_space
-from controlplane.base.request_errors import InvalidRequest, NotFound, ResourceExhausted, Unavailable
-from controlplane.base.threads import THREAD_LIMIT_REMEDY, thread_shortage
-from controlplane.gateway.config.namespace_secrets import load_namespace_secrets
-from controlplane.gateway.config.schema import GatewayConfig
+from controlplane.base.request_errors import InvalidRequest, ResourceExhausted, Unavailable
 from controlplane.gateway.dataplane import DataplaneError
 from controlplane.model.namespace_names import check_namespace_name, is_tenant, split_name
 from controlplane.server.gateway import Gateway
@@ -26,8 +20,6 @@ from controlplane.server.peers.discovery import Discovery
 
 _CLEAR_SECONDS = 30.0
 _POLL_SECONDS = 0.5
-# Part of the gateway's refusal of a clear, for which the client has no separate error.
-_NO_RECORD_LEFT = "have a pending clear"
 
 
 async def list_namespaces(
@@ -45,7 +37,7 @@ async def list_namespaces(
         status = await gateway.client.get_status()
         clears = (await discovery.merge_clears(gateway, {})).clears if discovery else {}
     except DataplaneError as error:
-        raise Unavailable(f"the gateway does not answer ({error}); run akv status") from error
+        raise unanswered_error(error) from error
     namespaces = {namespace.name: namespace for namespace in cleared}
     in_use = {state.name: state.generation for state in status.namespace_states}
     in_use |= status.tenant_generations
@@ -81,12 +73,17 @@ def no_room_text(name: str) -> str:
     return f"nothing was cleared, because too many {kind} have a record of a clear; {fix}"
 
 
-async def clear_namespace(gateway: Gateway, discovery: Discovery | None, name: str) -> pb.CacheNamespace:
-    """Clear a namespace or a tenant through a client connection, and return once the clear is durable.
+def unanswered_error(error: DataplaneError) -> Unavailable:
+    return Unavailable(f"the gateway does not answer ({error}); run akv status")
+
+
+async def clear_namespace(
+    gateway: Gateway, discovery: Discovery | None, name: str, *, was_used: bool
+) -> pb.CacheNamespace:
+    """Clear a namespace or a tenant, and return once the clear is durable.
 
     Raises:
         InvalidRequest: The name is invalid.
-        NotFound: The gateway has secrets, but none for this name.
         ResourceExhausted: No record is left, or the state directory cannot be written. Nothing was cleared.
         Unavailable: The gateway or a peer did not confirm the clear.
     """
@@ -94,14 +91,21 @@ async def clear_namespace(gateway: Gateway, discovery: Discovery | None, name: s
         check_namespace_name(name)
     except ValueError as error:
         raise InvalidRequest(f"the name {error}") from None
-    # Check for clients before the clear, because the session that `_clear` opens would count as a client.
-    before = (await list_namespaces(gateway, discovery)).get(name, pb.CacheNamespace())
-    await asyncio.to_thread(_clear, gateway.config, name)
+    try:
+        await asyncio.to_thread(require_free_space, Path(gateway.config.state_dir))
+    except OSError as error:
+        raise ResourceExhausted(f"nothing was cleared, because {error_text(error)}") from error
+    try:
+        is_saved = await gateway.client.save_clear(name, _CLEAR_SECONDS, was_used=was_used)
+    except DataplaneError as error:
+        raise Unavailable(
+            f"the gateway did not confirm the clear ({error}); see its log, and try again"
+        ) from error
+    if not is_saved:
+        raise ResourceExhausted(no_room_text(name))
     if discovery is not None:
         await _wait_for_peers(gateway, discovery, name)
-    namespace = (await list_namespaces(gateway, discovery))[name]
-    namespace.gateways = before.gateways
-    return namespace
+    return (await list_namespaces(gateway, discovery))[name]
 
 
 async def _wait_for_peers(gateway: Gateway, discovery: Discovery, name: str) -> None:
@@ -120,39 +124,3 @@ async def _wait_for_peers(gateway: Gateway, discovery: Discovery, name: str) -> 
                 f"until it reaches a server that has the clear, so run akv status there{upgrade}"
             )
         await asyncio.sleep(_POLL_SECONDS)
-
-
-def _clear(config: GatewayConfig, name: str) -> None:
-    namespace, tenant = split_name(name)
-    secret = _secret(config, namespace)
-    if shortage := thread_shortage():  # The client needs a thread.
-        raise Unavailable(f"nothing was cleared: {shortage}; {THREAD_LIMIT_REMEDY}")
-    try:
-        require_free_space(Path(config.state_dir))
-    except OSError as error:
-        raise ResourceExhausted(f"nothing was cleared, because {error_text(error)}") from error
-    try:
-        with akv_client.connect(
-            config.client_socket, namespace=namespace, secret=secret, arena_bytes=0, strict=True
-        ) as client:
-            target = client.for_tenant(tenant) if tenant else client
-            target.clear_namespace(timeout=_CLEAR_SECONDS)
-    except ValueError as error:
-        raise InvalidRequest(str(error)) from None
-    except akv_client.ClientError as error:
-        if _NO_RECORD_LEFT in str(error):
-            raise ResourceExhausted(no_room_text(name)) from error
-        raise Unavailable(
-            f"the gateway did not confirm the clear ({error}); see its log, and try again"
-        ) from error
-
-
-def _secret(config: GatewayConfig, name: str) -> bytes | None:
-    if config.namespace_secrets is None:
-        return None
-    try:
-        return load_namespace_secrets(Path(config.namespace_secrets))[name]
-    except ConfigError as error:
-        raise Unavailable(str(error)) from error
-    except KeyError:
-        raise NotFound(f"{config.namespace_secrets} has no namespace {name}; check the name") from None

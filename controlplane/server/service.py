@@ -30,6 +30,7 @@ from controlplane.server.errors import ServerError
 from controlplane.server.gateway import Gateway
 from controlplane.server.health.monitor import monitor, publish_state
 from controlplane.server.health.snapshot import Snapshot
+from controlplane.server.name_record import mark_complete_names
 from controlplane.server.peers.protocol import PEER_PORT
 from controlplane.server.signals import SignalEvents, exit_on_stop, signal_events
 from controlplane.server.spare import blocked_parts, move_blocked_parts, remove_moved_parts
@@ -192,6 +193,7 @@ async def _announce_and_monitor(server: Server, announce: Announce) -> None:
     # A gateway learns of other hosts' cards only after the server has started.
     awaits_cards = not snapshot.is_serving and not (server.mode.is_self_contained and server.cards)
     server.start_grace = Deadline(HANG_SECONDS if awaits_cards else 0)
+    await mark_complete_names(server)
     announce(server, snapshot)
     _notify_systemd("READY=1")
     await until_first(monitor(server), _wait_blocked_restart(server))

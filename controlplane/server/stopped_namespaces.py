@@ -16,6 +16,7 @@ from controlplane.base.disk_errors import error_text
 from controlplane.base.files import MARKER
 from controlplane.base.trusted_paths import resolve_trusted, user_name
 from controlplane.gateway.server_paths import ServerPaths
+from controlplane.health.name_check import check_name
 from controlplane.health.namespace_usage import split_tenants
 from controlplane.model.namespace_names import check_namespace_name
 from controlplane.server.account import as_owner, state_errors
@@ -27,7 +28,7 @@ from controlplane.server.later_files import later_state_files
 from controlplane.server.namespaces import add_entries, no_room_text
 from controlplane.server.stopped_cache import lock_stopped
 from controlplane.server.validation import Baseline
-from dataplane.namespaces import read_names
+from dataplane.namespaces import has_complete_names, read_names
 from dataplane.saved_generations import GenerationsFile, SavedGenerations
 from dataplane.stopped import read_clears, read_model_uses, save_clear
 
@@ -90,10 +91,11 @@ def clear_stopped(paths: ServerPaths, name: str) -> StoppedClear:
         if obstacle := _obstacle(paths, saved, watermark, is_damaged=is_damaged):
             raise ServerError(f"nothing was cleared, because {obstacle}; start the server, and try again")
         with _as_owner(paths, user):
+            check = _check_name(paths, name)
             namespace = _save_clear(paths, name)
             watermark = file.read_watermark()
         unmarked = asyncio.run(UnusedDrives.find(paths.state, [], user)(watermark))
-    response = pb.ClearNamespaceResponse(namespace=namespace, unmarked_drives=unmarked)
+    response = pb.ClearNamespaceResponse(namespace=namespace, unmarked_drives=unmarked, name_check=check)
     is_sharing = saved.group is not None and saved.group.left_with is None
     return StoppedClear(response, saved.group.names if saved.group and is_sharing else frozenset())
 
@@ -110,6 +112,12 @@ def _obstacle(paths: ServerPaths, saved: SavedGenerations, watermark: int, *, is
         if label.watermark > watermark and label.format_number not in drives.lost_clears:
             return f"{path} has seen a clear that {paths.state} lacks"
     return None
+
+
+def _check_name(paths: ServerPaths, name: str) -> pb.NameCheck:
+    served = [*read_names(paths.work), *(use.namespace for use in read_model_uses(paths.work))]
+    doubt = "the stopped server's drives may hold blocks whose names are unknown"
+    return check_name(name, served, None if has_complete_names(paths.work) else doubt)
 
 
 def _save_clear(paths: ServerPaths, name: str) -> pb.CacheNamespace:

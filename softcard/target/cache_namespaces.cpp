@@ -27,14 +27,24 @@ bool CacheNamespaces::apply(const nvme::NamespaceNotice& notice) {
 
 nvme::NamespaceLog CacheNamespaces::list(std::uint32_t first_id) const {
   nvme::NamespaceLog log;
-  for (const NamespaceUsage& usage : store_.usage(first_id, log.entries.size() + 1)) {
+  const std::size_t limit = log.entries.size() + 1;
+  std::map<std::uint32_t, NamespaceUsage> found;
+  for (const NamespaceUsage& usage : store_.usage(first_id, limit))
+    found[usage.id] = usage;
+  // A name without values shows that a client has used it. The condition bounds the length of the list.
+  if (names_.size() <= nvme::kMaxCacheNamespaces) {
+    auto name = names_.lower_bound(first_id);
+    for (std::size_t count = 0; count < limit && name != names_.end(); ++count, ++name)
+      found.try_emplace(name->first);
+  }
+  for (const auto& [id, usage] : found) {
     if (log.count == log.entries.size()) {
-      log.next_id = usage.id;
+      log.next_id = id;
       break;
     }
     nvme::NamespaceLog::Entry& entry = log.entries[log.count++];
-    entry = {.id = usage.id, .live_bytes = usage.live_bytes, .retired_bytes = usage.retired_bytes};
-    if (const auto name = names_.find(usage.id); name != names_.end()) entry.name = name->second;
+    entry = {.id = id, .live_bytes = usage.live_bytes, .retired_bytes = usage.retired_bytes};
+    if (const auto name = names_.find(id); name != names_.end()) entry.name = name->second;
   }
   return log;
 }

@@ -53,7 +53,7 @@ def try_clear(session: Session, paths: ServerPaths, name: str) -> bool:
     """Clear a namespace or a tenant, and show the result. Return False if a server holds the directory.
 
     Raises:
-        CallError: Nothing was cleared, or the server has peers, which lack the clear.
+        CallError: Nothing was cleared, no client has used the name, or the server's peers lack the clear.
     """
     with _server_errors():
         try:
@@ -68,7 +68,7 @@ def try_clear(session: Session, paths: ServerPaths, name: str) -> bool:
             "blocks until it starts with --peers, or until you run this command on one that is running",
             EXIT_FAILED,
         )
-    show_cleared(session, cleared.response, is_stopped=True)
+    show_cleared(session, cleared.response)
     return True
 
 

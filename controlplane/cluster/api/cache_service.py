@@ -47,7 +47,6 @@ class CacheServicer:
     def service(self) -> Service:
         etcd_handlers: dict[str, Callable[[Call], Awaitable[object]]] = {
             "ListNamespaces": lambda _: self._namespaces.list_all(),
-            "ClearNamespace": lambda call: self._namespaces.clear(call.request.name),
             "PruneNamespaces": lambda _: self._namespaces.prune(),
             "RecordClears": lambda call: self._namespaces.record_clears(
                 caller_name(call.context), call.request.clears
@@ -62,6 +61,8 @@ class CacheServicer:
                 name: Method(READ_SECONDS, partial(_using_etcd, handle))
                 for name, handle in etcd_handlers.items()
             },
+            # The check of the name may wait for a dead card, after the clear has been recorded.
+            "ClearNamespace": Method(2 * READ_SECONDS, partial(_using_etcd, self._clear_namespace)),
             "GetTraffic": Method(READ_SECONDS, self._get_traffic),
             "ReportGateway": Method(READ_SECONDS, self._report_gateway),
             "ReportTenants": Method(READ_SECONDS, self._report_tenants),
@@ -69,6 +70,9 @@ class CacheServicer:
             "SummarizeReports": Method(READ_SECONDS, self._summarize_reports),
         }
         return Service(pb.DESCRIPTOR.services_by_name["CacheService"], self._host, methods)
+
+    async def _clear_namespace(self, call: Call) -> pb.ClearNamespaceResponse:
+        return await self._namespaces.clear(call.request.name)
 
     async def _get_traffic(self, call: Call) -> pb.GetTrafficResponse:
         require_cluster(self._local.membership)

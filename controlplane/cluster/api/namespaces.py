@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 import re
 import time
@@ -20,7 +21,8 @@ from controlplane.cluster.membership.local import LocalMember
 from controlplane.etcd import cache_records
 from controlplane.etcd.election import ElectionState
 from controlplane.etcd.errors import StoreError
-from controlplane.health.namespace_usage import NamespaceUsageReader
+from controlplane.health.name_check import check_name_on_cards
+from controlplane.health.namespace_usage import NamespaceUsage, NamespaceUsageReader
 from controlplane.model.cards import ClusterSnapshot
 from controlplane.model.generations import (
     MAX_ADMIN_TENANT_RECORDS,
@@ -66,9 +68,7 @@ class NamespaceAdmin:
         """Return the namespaces and tenants that have blocks, a client, or a generation of their own."""
         snapshot, reports = await self._snapshot(), await self._reports.summary(with_tenants=True)
         table, records = snapshot.generations, {record.name: record for record in snapshot.namespaces}
-        usage = await self._cards.read(
-            {card.xdp_serial: (card.nqn, card.paths) for card in snapshot.enabled_cards}
-        )
+        usage = await self._read_cards(snapshot)
         names = {*reports.namespaces, *reports.tenants, *table.namespaces, *usage.names}
         names |= {split_name(name)[0] for name in names}
         response = usage.describe(
@@ -96,7 +96,26 @@ class NamespaceAdmin:
         reports = await self._reports.summary(with_tenants=is_tenant(name))
         await cache_records.write_clear(self._connection.request_client, record)
         self._events.record("namespace", name_text(name), "was cleared by an administrator")
-        return pb.ClearNamespaceResponse(namespace=_message(record, reports))
+        check = await self._check_name(name, snapshot, reports)
+        return pb.ClearNamespaceResponse(namespace=_message(record, reports), name_check=check)
+
+    async def _check_name(
+        self, name: str, snapshot: ClusterSnapshot, reports: pb.ReportSummary
+    ) -> pb.NameCheck:
+        recorded = snapshot.generations.namespaces.keys()
+        # The other generations come from a client's clear, or were in use during a prune.
+        by_administrators = {record.name for record in snapshot.namespaces if not record.owner}
+        served = {*reports.namespaces, *reports.tenants, *(recorded - by_administrators)}
+        served |= {use.namespace for use in reports.model_uses}
+        is_complete = reports.complete and (reports.tenants_complete or not is_tenant(name))
+        doubt = None if is_complete else "the leader has not heard from all gateways"
+        usage = await self._read_cards(snapshot)
+        return await asyncio.to_thread(check_name_on_cards, name, usage, served, recorded, doubt)
+
+    async def _read_cards(self, snapshot: ClusterSnapshot) -> NamespaceUsage:
+        return await self._cards.read(
+            {card.xdp_serial: (card.nqn, card.paths) for card in snapshot.enabled_cards}
+        )
 
     async def record_clears(self, certificate: str, nonces: Mapping[str, str]) -> pb.RecordClearsResponse:
         """Record the namespace clears of a gateway's clients, up to the quota of the gateway's certificate.

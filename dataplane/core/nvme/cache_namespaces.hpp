@@ -86,8 +86,8 @@ inline constexpr std::size_t kNoticeOffset = offsetof(Sqe, cdw11);
   return read_wire<NamespaceNotice>(wire_bytes(sqe).subspan(kNoticeOffset));
 }
 
-// A log page with the namespaces and tenants that have values on the card, in ascending order of their ids.
-// CDW12 of Get Log Page has the lowest id to list.
+// A log page with the namespaces and tenants that have values on the card, or whose names a gateway has sent,
+// in ascending order of their ids. CDW12 of Get Log Page has the lowest id to list.
 struct NamespaceLog {
   static constexpr std::uint8_t kPage = 0xC0;
 

@@ -247,6 +247,7 @@ def test_directory_without_the_clears_neither_empties_nor_serves_the_drive(user:
     token = token_in(user.refusal(*other))
     with user.serve(*other, environment=UNATTENDED) as server:
         assert server.hits("cleared") == 0
+        assert server.hits("another") == 0
         server.clear("another")  # This raises the directory's watermark above that of the drive.
     assert token_in(user.refusal(*other)) == token
     with user.serve() as server:

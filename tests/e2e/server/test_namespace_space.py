@@ -65,6 +65,7 @@ def test_each_prune_leaves_the_card_as_new(short_path: Path) -> None:
     for _ in range(2):
         with user.serve(f"--capacity={CAPACITY_MIB}M") as server:
             write(server, "pruned", CAPACITY_MIB)
+            assert server.hits("other") == 0
             server.clear("other")
         prune(user)
         with user.serve() as server:

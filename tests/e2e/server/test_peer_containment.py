@@ -180,6 +180,7 @@ def test_drives_that_outlive_the_record_of_a_clear_start_empty_once_confirmed(sh
         restart()
         assert server.restore(never_cleared) == never_cleared.blocks
 
+        server.store("other")
         clear(server, "other")
         old_copy = shutil.copytree(server.directory / "server", short_path / "old copy")
         restart(state=old_copy)

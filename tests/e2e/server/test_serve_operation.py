@@ -73,7 +73,7 @@ def test_a_clear_hides_one_namespace_and_survives_a_restart(short_path: Path) ->
         assert cleared["cleared"] > 0
         assert count_hits(old, old_blocks) == 0
         new_blocks = store_blocks(old, 4)
-        assert query(short_path, "namespace", "clear", "mistyped")["gateways"] == 0
+        assert clustercli(short_path, "namespace", "clear", "mistyped").returncode == 1
         assert "the name" in clustercli(short_path, "namespace", "clear", "").stderr
         assert "needs a cluster" in clustercli(short_path, "namespace", "prune", "--yes").stderr
     with serving(short_path), connect(short_path, "old") as old, connect(short_path, "kept") as kept:
@@ -82,7 +82,8 @@ def test_a_clear_hides_one_namespace_and_survives_a_restart(short_path: Path) ->
         listed = query(short_path, "namespace", "list")["namespaces"]
         assert [namespace["name"] for namespace in listed] == ["kept", "mistyped", "old"]
         # Only the list asks the cards for sizes.
-        assert listed[2] | {"used_bytes": None, "cleared_bytes": None} == cleared
+        check = {"used": True, "doubt": "", "similar_names": []}
+        assert listed[2] | {"used_bytes": None, "cleared_bytes": None} | check == cleared
 
 
 def test_options_reach_the_gateway_and_secrets_close_the_api(short_path: Path, tmp_path: Path) -> None:
@@ -103,7 +104,7 @@ def test_options_reach_the_gateway_and_secrets_close_the_api(short_path: Path, t
         assert query(short_path, "stats")["gateways"][0]["capacity"]["workers"] == 3
         assert (short_path / "server.sock").stat().st_mode & 0o777 == 0o600
         blocks = store_blocks(client, 4)
-        assert "has no namespace other" in clustercli(short_path, "namespace", "clear", "other").stderr
+        assert "'payroll'" in clustercli(short_path, "namespace", "clear", "payrol").stderr
         query(short_path, "namespace", "clear", "payroll")
         assert count_hits(client, blocks) == 0
 

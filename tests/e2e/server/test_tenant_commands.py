@@ -130,7 +130,7 @@ def test_clears_reach_their_tenants_on_a_running_and_on_a_stopped_server(user: S
         blocks = store(server)
         for tenant in ("", "a:secret"):
             refused = user.akv("namespace", "clear", "chat", "--tenant", tenant)
-            assert refused.returncode == 1
+            assert refused.returncode == 2
             assert "secret" not in refused.stderr
         text = output(user, "namespace", "clear", "chat", "--tenant", "acme")
         assert "before the tenant was listed" in text
@@ -184,6 +184,7 @@ def test_a_clear_holds_when_a_server_starts_at_the_same_moment(user: ServerUser)
 def test_a_stopped_clear_does_not_hide_that_the_record_of_clears_is_outdated(user: ServerUser) -> None:
     with user.serve(SMALL) as server:
         server.store()
+        server.store("other")
         server.clear("other")
     work = user.directory / "server"
     shutil.copytree(work, user.home / "backup")
@@ -198,8 +199,10 @@ def test_a_stopped_clear_does_not_hide_that_the_record_of_clears_is_outdated(use
 
 
 def test_a_full_record_of_tenants_still_lets_namespaces_be_cleared(user: ServerUser) -> None:
-    with user.serve(SMALL):
-        pass
+    with user.serve(SMALL) as server:
+        for name in ("chat", "other"):
+            with akv_client.connect(server.directory / "gateway.sock", namespace=name, timeout=60) as client:
+                store_blocks(client.for_tenant("1"), 1)
     clears = {full_name("chat", str(number)): Clear(1, "0" * 32) for number in range(4096)}
     GenerationsFile(user.directory / "server").write(SavedGenerations(clears=clears, own=frozenset(clears)))
     user.own(user.directory / "server")

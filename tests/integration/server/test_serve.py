@@ -92,8 +92,8 @@ def test_server_reports_its_state_and_keeps_blocks_when_a_drive_is_added(
             assert checks["local-writes"]["text"].startswith("on")
 
         assert printed_command(server, "status")["cards"][0]["serial"] == usage["xdp_serial"]
-        assert run_akv("namespace", "clear", "other", "--dir", short_path) == 0
-        assert "`akv namespace list`" in capsys.readouterr().out
+        assert run_akv("namespace", "clear", "other", "--dir", short_path) == 1
+        assert "`akv namespace list`" in capsys.readouterr().err
         assert "other" in [entry["name"] for entry in printed_command(server, "namespace list")["namespaces"]]
 
         assert run_akv(*options) == 2

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from akv.v1 import cache_pb2, cluster_pb2
+from clustercli.commands.namespaces import show_cleared
 from clustercli.fleet.commands import nodes
 from clustercli.output import escape_controls, escape_document, escape_log_line, to_document
 from clustercli.render import cache as render_cache
@@ -68,7 +69,7 @@ def test_names_are_printed_verbatim(name: str, capsys: pytest.CaptureFixture[str
     namespace = cache_pb2.CacheNamespace(name=name, gateways=1)
     listing = to_document(cache_pb2.ListNamespacesResponse(namespaces=[namespace]))
     session.show(listing, render_cache.namespaces_table)
-    session.show(to_document(namespace), render_cache.cleared_text)
+    show_cleared(session, cache_pb2.ClearNamespaceResponse(namespace=namespace))
     assert capsys.readouterr().out.count(name) == 2
 
 
@@ -91,4 +92,5 @@ def test_missing_gateway_reports_are_shown_as_unknown(capsys: pytest.CaptureFixt
     listing = cache_pb2.ListNamespacesResponse(namespaces=[namespace])
     session.show(to_document(listing), render_cache.namespaces_table)
     assert capsys.readouterr().out.count("unknown") == 3
-    assert "No gateway" not in render_cache.cleared_text(to_document(namespace))
+    show_cleared(session, cache_pb2.ClearNamespaceResponse(namespace=namespace, name_check={"used": True}))
+    assert "No gateway" not in capsys.readouterr().out

@@ -180,13 +180,31 @@ def test_a_restore_revives_no_block_and_keeps_those_of_running_engines(tmp_path:
         assert shared()
 
 
-@pytest.mark.parametrize(
-    "command", [("namespace", "clear", ""), ("namespace", "clear", "é" * 65), ("cards", "drain", "NOPE")]
-)
-def test_bad_names_are_refused(cluster: LocalCluster, command: tuple[str, ...]) -> None:
-    outcome = cli(cluster, *command)
+def test_bad_names_are_refused(cluster: LocalCluster) -> None:
+    for name in ("", "é" * 65):
+        assert cli(cluster, "namespace", "clear", name).returncode == 2
+    outcome = cli(cluster, "cards", "drain", "NOPE")
     assert outcome.returncode == 1
     assert "failed on storage-1" in outcome.stderr
+
+
+def test_a_mistyped_clear_fails_and_that_of_a_namespace_without_blocks_does_not(
+    cluster: LocalCluster,
+) -> None:
+    with cluster.gateway.connect("without-blocks"):
+        wait_listed(cluster, "without-blocks", gateways=1)
+
+    def is_unreported() -> bool:
+        listing = query(cluster, "namespace", "list")
+        names = [row["name"] for row in listing["namespaces"]]
+        return not listing["gateways_unknown"] and "without-blocks" not in names
+
+    cluster.wait_until(is_unreported, "the gateways' reports without the namespace")
+    for _ in range(2):
+        assert query(cluster, "namespace", "clear", "without-blocks")["used"]
+        outcome = cli(cluster, "namespace", "clear", "without-block")
+        assert outcome.returncode == 1
+        assert outcome.stderr.endswith("similar namespaces: 'without-blocks'\n")
 
 
 def test_the_last_card_cannot_drain_and_a_drain_can_be_undone(cluster: LocalCluster) -> None:

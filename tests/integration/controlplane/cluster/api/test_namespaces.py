@@ -17,6 +17,7 @@ from controlplane.cluster.status.alarms import namespace_alarms
 from controlplane.etcd import cache_records, kv, schema
 from controlplane.etcd.client import EtcdClient
 from controlplane.etcd.snapshot import read_snapshot
+from controlplane.health.namespace_usage import NamespaceUsage
 from controlplane.model.generations import MAX_RECORDS_PER_CERTIFICATE, NamespaceRecord, next_generation
 from controlplane.model.namespace_names import full_name
 from tests.support.etcd import EtcdCluster
@@ -45,6 +46,7 @@ def admin(client: EtcdClient, reports: pb.ReportSummary) -> NamespaceAdmin:
         snapshot=lambda _: read_snapshot(client),
         record=lambda *_: None,
         summary=AsyncMock(return_value=reports),
+        read=AsyncMock(return_value=NamespaceUsage(set())),
     )
     return NamespaceAdmin(host, host, host, host, host)
 
