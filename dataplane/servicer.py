@@ -173,6 +173,10 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
             start_time_seconds=self._started,
             plan_sequence=self._plan.sequence if self._plan is not None and self._settled else 0,
         )
+        if (value := self._dataplane.oversized_value()) is not None:
+            response.oversized_value.namespace = value.namespace
+            response.oversized_value.value_bytes = value.value_bytes
+            response.oversized_value.max_value_size = value.max_value_size
         add_namespace_counters(response, self._dataplane)
         return response
 
