@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 
 from akv.v1 import cache_pb2
+from controlplane.base.units import format_bytes
 from controlplane.model.alarm_names import CardAlarm
 from controlplane.model.alarms import (
     AUTH_FAILED,
@@ -18,6 +19,7 @@ from controlplane.model.alarms import (
     TLS_REMEDY,
     Alarm,
 )
+from controlplane.model.namespaces import MAX_VALUE_SIZE, OversizedValue
 
 
 def gateway_alarms(serials: Iterable[str], faults: Mapping[str, Mapping[str, int]]) -> Iterator[Alarm]:
@@ -61,6 +63,32 @@ def _unreachable_remedy(faults: Mapping[str, int]) -> str:
     if CONNECTION_LIMIT in faults:
         return "raise the card's connection limit, which is --max-connections of a software card"
     return "check the card, the network and the firewall for the card's port; the gateways' logs have details"
+
+
+def size_alarm(hostname: str, value: OversizedValue) -> Alarm:
+    """Return the warning about a value that the gateway on `hostname` has not stored because of its size."""
+    size = f" of {_size_text(value.value_bytes)}" if value.value_bytes else ""
+    limit = "half of a card, or of the namespace's share of a card"
+    if value.max_value_size:
+        limit = f"max_value_size, which is {_size_text(value.max_value_size)}"
+    text = f"a value{size} in namespace {value.namespace} was not stored, because it exceeds {limit}"
+    return Alarm("warning", CardAlarm.VALUE_TOO_LARGE, hostname, text, _size_remedy(value))
+
+
+def _size_text(size: int) -> str:
+    return f"{size} bytes ({format_bytes(size)})"
+
+
+def _size_remedy(value: OversizedValue) -> str:
+    if not value.max_value_size:
+        return "raise --capacity, or store smaller values"
+    if value.value_bytes > MAX_VALUE_SIZE:
+        return f"store smaller values, because max_value_size is at most {format_bytes(MAX_VALUE_SIZE)}"
+    needed = value.value_bytes or "the size in the client's log"
+    return (
+        f"raise the gateway's max_value_size to at least {needed} (docs/guide/service.md#change-a-setting), "
+        "or store smaller values"
+    )
 
 
 def gateway_refusal_alarms(summary: cache_pb2.ReportSummary) -> Iterator[Alarm]:

@@ -14,6 +14,7 @@ from pydantic import TypeAdapter, ValidationError
 from akv.v1 import cache_pb2 as pb
 from controlplane.base.request_errors import InvalidRequest, ResourceExhausted
 from controlplane.base.text import printable
+from controlplane.health.gateway_alarms import size_alarm
 from controlplane.health.tenant_reports import TenantReports, tenant_totals
 from controlplane.health.traffic_history import TrafficHistory, parse_sample
 from controlplane.model.alarms import Alarm
@@ -97,7 +98,7 @@ class _CertificateReports:
     def size_alarms(self) -> Iterator[Alarm]:
         for _, report in self.reports.values():
             if report.oversized_value is not None:
-                yield report.oversized_value.alarm(printable(report.hostname))
+                yield size_alarm(printable(report.hostname), report.oversized_value)
 
     def _remove(self, gateway_id: str) -> None:
         if gateway_id in self.reports:

@@ -10,7 +10,6 @@ from pydantic import AfterValidator, Field
 from controlplane.model.fingerprints import MAX_PER_GATEWAY, Announcement, ModelUse
 from controlplane.model.namespace_names import check_namespace_name
 from controlplane.model.nvme import MAX_CARD_LIMIT
-from controlplane.model.value_size import OversizedValue
 from controlplane.model.versions import GatewayVersions
 
 # A gateway repeats its report at this interval, and the report expires after REPORT_TTL_SECONDS.
@@ -22,6 +21,8 @@ REPORT_WARMUP_SECONDS = 2 * REPORT_SECONDS
 # A report names only the first of a gateway's unencrypted paths, because a cluster may have thousands.
 MAX_UNENCRYPTED_PATHS = 8
 MAX_MODEL_USES = 32
+# The upper bound of the gateway's setting `max_value_size`.
+MAX_VALUE_SIZE = 2**30
 
 # The names of the dataplane's `CardFault` values. Any other name becomes "other", so that a gateway cannot
 # fill an alarm with arbitrary fault names.
@@ -67,6 +68,15 @@ class MemoryTier:
     off_reason: Annotated[str, Field(pattern="^[ -~]{0,256}$")]
     max_age_seconds: int = 0
     oldest_block_seconds: Annotated[float, Field(ge=0, le=1e12)] | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class OversizedValue:
+    """The largest value that a gateway has recently refused. Mirrors the protobuf message of this name."""
+
+    namespace: NamespaceName
+    value_bytes: int
+    max_value_size: int
 
 
 @dataclass(frozen=True, slots=True)

@@ -30,8 +30,8 @@ from controlplane.base.units import parse_bytes
 from controlplane.gateway.throughput import MAX_DEFAULT_WORKERS, workers_for_links, workers_for_memory
 from controlplane.model.max_age import format_max_age, parse_max_age
 from controlplane.model.namespace_names import check_own_name
+from controlplane.model.namespaces import MAX_VALUE_SIZE
 from controlplane.model.nvme import MAX_CARD_LIMIT, Nqn, Serial, is_uuid
-from controlplane.model.value_size import MAX_VALUE_SIZE
 from controlplane.security.cluster_client import ClusterClientSettings
 
 __all__ = ["ConfigError", "GatewayConfig", "StorageDevice", "load_gateway_config"]
