@@ -92,6 +92,7 @@ class _Handlers:
             if card.active:
                 usage.capacity_bytes = card.metrics["capacity_bytes"]
                 usage.used_bytes = card.metrics["used_bytes"]
+                usage.full = bool(card.metrics["full"])
             else:
                 usage.error = "the gateway cannot use the card"
         return response
