@@ -11,7 +11,6 @@ from dataclasses import dataclass
 
 from controlplane.base.units import format_bytes
 from controlplane.server.drives.inspection import Usage, count_blocks
-from controlplane.server.drives.inventory import take_inventory as take_inventory  # noqa: PLC0414
 from controlplane.server.drives.losses import Loss
 from controlplane.server.errors import ServerError
 

@@ -30,8 +30,8 @@ from controlplane.gateway.server_paths import (
 from controlplane.server.account import CARD_RECORDS, RESERVE_FILE, RUNTIME_FILES, state_errors
 from controlplane.server.automatic.client import mark_stopping
 from controlplane.server.automatic.protocol import STOP_SECONDS, has_engines
-from controlplane.server.confirmation import take_inventory
 from controlplane.server.drives.inspection import Contents
+from controlplane.server.drives.inventory import take_inventory
 from controlplane.server.drives.losses import Inventory
 from controlplane.server.drives.plan import CARD_FILE, Drive
 from controlplane.server.drives.saved import DRIVES_FILE, is_default_file, load_drives, save_drives

@@ -20,7 +20,7 @@ from controlplane.health.name_check import check_name
 from controlplane.health.namespace_usage import split_tenants
 from controlplane.model.namespace_names import check_namespace_name
 from controlplane.server.account import as_owner, state_errors
-from controlplane.server.confirmation import take_inventory
+from controlplane.server.drives.inventory import take_inventory
 from controlplane.server.drives.saved import load_drives
 from controlplane.server.drives.unused import UnusedDrives
 from controlplane.server.errors import ServerError
