@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Annotated, Any
@@ -21,7 +22,7 @@ from controlplane.security.credentials import (
     Credentials,
     CredentialsError,
     replace_certificate,
-    write_credentials,
+    write_file,
 )
 from controlplane.security.pki import (
     Identity,
@@ -58,6 +59,7 @@ def issue(
     files = CredentialFiles.in_directory(out)
     _refuse_existing(files)
     try:
+        _refuse_other_authority(session, files.ca)
         make_trusted_directory(out, 0o700, sudo_user=True)
     except OSError as error:
         raise CallError(f"pki issue: {error}", EXIT_FAILED) from None
@@ -91,6 +93,11 @@ def _renew_own(session: Session) -> dict[str, Any]:
     if credentials is None or files is None:
         raise CallError(
             "pki renew: pass --dir, or pass the current files as --ca, --cert and --key", EXIT_USAGE
+        )
+    if len({os.path.realpath(path) for path in (files.ca, files.certificate, files.key)}) < 3:
+        raise CallError(
+            "pki renew: the files of --cert and --key are replaced, so each option needs a file of its own",
+            EXIT_USAGE,
         )
     key = new_key()
     request = pki_pb2.RenewCertificateRequest(request_pem=make_request(key, credentials.identity).decode())
@@ -189,19 +196,32 @@ def _identity(role: Role, name: str) -> Identity:
 
 def _refuse_existing(files: CredentialFiles) -> None:
     for path in (files.certificate, files.key):
-        if path.exists():
+        if os.path.lexists(path):
             raise CallError(
                 f"pki issue: {path} exists: choose another --out, or use pki renew --dir {path.parent}",
                 EXIT_FAILED,
             )
 
 
+def _refuse_other_authority(session: Session, path: Path) -> None:
+    if not os.path.lexists(path):
+        return
+    own = session.call("pki issue", pki_pb2.GetPkiRequest()).ca_pem.encode()
+    if not path.is_file() or path.read_bytes().split() != own.split():
+        raise CallError(
+            f"pki issue: {path} exists, and is not this cluster's CA: choose another --out", EXIT_FAILED
+        )
+
+
 def _save_credentials(
     files: CredentialFiles, response: Any, key: bytes, identity: Identity
 ) -> dict[str, Any]:
-    """Write the CA, certificate and key files and check that they load."""
+    """Write the certificate, the key and a missing CA file, and check that they load."""
     try:
-        write_credentials(files, response.ca_pem.encode(), response.certificate_pem.encode(), key)
+        if not files.ca.exists():  # The user's file may have further certificates.
+            write_file(files.ca, response.ca_pem.encode(), private=False)
+        write_file(files.key, key, private=True)
+        write_file(files.certificate, response.certificate_pem.encode(), private=False)
         loaded = files.load()
     except (OSError, CredentialsError) as error:
         raise CallError(f"the certificate of {identity} was not stored: {error}", EXIT_FAILED) from None

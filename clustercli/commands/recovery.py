@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import tempfile
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -16,7 +18,13 @@ from clustercli.render.common import time_text
 from clustercli.session import Session, Yes, confirm, session_of
 from controlplane.base.files import replace_durably
 from controlplane.base.trusted_paths import require_trusted
-from controlplane.cluster.recovery.archive import ArchiveError, read_chunks, verify_archive
+from controlplane.cluster.recovery.archive import (
+    ArchiveError,
+    Manifest,
+    read_chunks,
+    read_manifest,
+    verify_archive,
+)
 
 RECOVERY_SECONDS = 300.0
 _IDLE_NAMESPACES = "Only namespaces with a client on a running gateway keep their blocks."
@@ -29,24 +37,42 @@ def register(app: typer.Typer) -> None:
 
 def backup(
     context: typer.Context,
-    file: Annotated[Path, typer.Argument(dir_okay=False, help="File to write, with mode 0600.")],
+    file: Annotated[
+        Path, typer.Argument(dir_okay=False, help="A new file, or an earlier backup. It gets mode 0600.")
+    ],
 ) -> None:
     """Save etcd's data and the CA, including its unencrypted private key, to a file on this machine."""
     session = session_of(context)
     try:
         require_trusted(file, sudo_user=True)
-        if file.exists() and not file.is_file():
-            raise CallError(f"backup: {file} would be replaced; name a regular file", EXIT_FAILED)
+        earlier = _earlier_backup(file)
         # Download to a temporary file, so that only a complete, verified backup replaces an earlier backup.
         with tempfile.TemporaryDirectory(prefix=f".{file.name}.", dir=file.parent) as directory:
             partial = Path(directory) / file.name
             _download(session, partial)
             manifest = verify_archive(partial)
+            if earlier and earlier.cluster_uuid != manifest.cluster_uuid:
+                raise CallError(
+                    f"backup: {file} is a backup of another cluster ({earlier.cluster_name}, "
+                    f"{earlier.cluster_uuid}); name another file, or delete this one",
+                    EXIT_FAILED,
+                )
             replace_durably(partial, file)
     except (OSError, ArchiveError) as error:
         raise CallError(f"backup: {file}: {error}", EXIT_FAILED) from None
     document = {"file": str(file), **manifest.model_dump(include={"cluster_uuid", "cluster_name", "created"})}
     session.show(document, lambda d: f"Cluster {d['cluster_name']} is saved in {d['file']}; keep it secret")
+
+
+def _earlier_backup(file: Path) -> Manifest | None:
+    """Return the manifest of the backup in `file`, or None if the name is free, or raise CallError."""
+    if not os.path.lexists(file):
+        return None
+    if file.is_file() and not file.is_symlink():
+        with suppress(ArchiveError):
+            return read_manifest(file)
+    problem = "is a link" if file.is_symlink() else "exists, and is not an earlier backup"
+    raise CallError(f"backup: {file} {problem}; name another file, or delete this one", EXIT_FAILED)
 
 
 def _download(session: Session, path: Path) -> None:

@@ -68,6 +68,12 @@ def verify_archive(path: Path) -> Manifest:
             raise zipfile.BadZipFile("larger than any etcd database")
         if (damaged := archive.testzip()) is not None:
             raise zipfile.BadZipFile(f"checksum mismatch in {damaged}")
+    return read_manifest(path)
+
+
+def read_manifest(path: Path) -> Manifest:
+    """Return the manifest without verifying the other files. See `verify_archive` for errors."""
+    with _open(path):
         return Manifest.model_validate_json(read_small_file(path, MANIFEST_FILE))
 
 

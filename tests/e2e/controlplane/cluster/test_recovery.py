@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import zipfile
 from pathlib import Path
 
 from tests.support.addresses import LoopbackNet
@@ -60,6 +61,26 @@ def test_revoked_host_cannot_recover(tmp_path: Path, loopback_net: LoopbackNet) 
         outcome = run_cli("--host", retired.cli_target, "recover", "--yes")
         assert outcome.returncode == 1
         assert "revoked" in outcome.stderr
+
+
+def test_a_backup_replaces_only_an_earlier_backup_of_its_cluster(
+    tmp_path: Path, loopback_net: LoopbackNet
+) -> None:
+    backup, notes, archive, link = (tmp_path / name for name in ("backup", "notes.txt", "other.zip", "link"))
+    notes.write_text("notes")
+    with zipfile.ZipFile(archive, "w") as other_archive:
+        other_archive.writestr("manifest.json", "{}")
+    link.symlink_to(backup)
+    with cluster_hosts(tmp_path, loopback_net, 2) as (host, other):
+        for each in (host, other):
+            cli_json(each, "create_cluster", "--name", "kv-cache")
+        first = cli_json(host, "backup", str(backup))
+        assert cli_json(host, "backup", str(backup))["created"] > first["created"]
+        for asked, file in ((host, notes), (host, archive), (host, link), (other, backup)):
+            before = (file.lstat().st_ino, file.read_bytes())
+            outcome = run_cli("--host", asked.api, "backup", str(file))
+            assert (outcome.returncode, "name another file" in outcome.stderr) == (1, True)
+            assert (file.lstat().st_ino, file.read_bytes()) == before
 
 
 def test_unsuitable_restores_change_nothing(tmp_path: Path, loopback_net: LoopbackNet) -> None:

@@ -102,6 +102,30 @@ def test_renewal_and_recovery_after_expiry(hosts: list[ClusterHost], tmp_path: P
         assert "certificate has expired" not in first.running.tail(10_000)
 
 
+def test_issue_and_renew_replace_no_other_file(hosts: list[ClusterHost], tmp_path: Path) -> None:
+    files = issue(hosts[0], "admin", tmp_path / "bob", "--days", "1")
+    foreign = tmp_path / "ca.pem"
+    foreign.write_text("another program's CA")
+    options = ("--role", "admin", "--name", "carol", "--out", str(tmp_path))
+    assert run_cli("--host", hosts[0].cli_target, "pki", "issue", *options).returncode == 1
+    assert foreign.read_text() == "another program's CA"
+    foreign.write_bytes(files.ca.read_bytes())
+    cli_json(hosts[0], "pki", "issue", *options)
+
+    def renew(certificate: Path, key: Path) -> int:
+        credentials = ("--ca", str(files.ca), "--cert", str(certificate), "--key", str(key))
+        return run_cli("--host", hosts[0].api, *credentials, "pki", "renew").returncode
+
+    both = tmp_path / "both.pem"
+    both.touch(0o600)
+    both.write_bytes(files.certificate.read_bytes() + files.key.read_bytes())
+    assert renew(both, both) == 2
+    assert files.key.read_bytes() in both.read_bytes()
+    files.ca.write_text(f"# A comment\n{files.ca.read_text()}")
+    assert renew(files.certificate, files.key) == 0
+    assert files.ca.read_text().startswith("# A comment")
+
+
 def test_renew_rejects_revoked_names_and_foreign_certificates(
     hosts: list[ClusterHost], tmp_path: Path
 ) -> None:
