@@ -86,13 +86,17 @@ bool equal_in_constant_time(ByteView left, ByteView right) noexcept {
   return left.size() == right.size() && CRYPTO_memcmp(left.data(), right.data(), left.size()) == 0;
 }
 
+std::string base64(ByteView data) {
+  Bytes encoded((data.size() + 2) / 3 * 4 + 1);
+  EVP_EncodeBlock(output(encoded), input(data), static_cast<int>(data.size()));
+  return reinterpret_cast<const char*>(encoded.data());
+}
+
 std::string encode_key(ByteView key) {
   Bytes checked(key.begin(), key.end());
   checked.resize(key.size() + kCrcBytes);
   store_le(checked.data() + key.size(), crc32_gzip_refl(0, input(key), key.size()));
-  Bytes encoded(kMaxSecretText);
-  EVP_EncodeBlock(output(encoded), input(checked), static_cast<int>(checked.size()));
-  return reinterpret_cast<const char*>(encoded.data());
+  return base64(checked);
 }
 
 Secret::Secret(Bytes key, Hash transform) : key_(std::move(key)), transform_(transform) {

@@ -27,7 +27,8 @@ enum class Group : std::uint8_t { none = 0, ffdhe2048, ffdhe3072, ffdhe4096, ffd
 [[nodiscard]] Bytes hmac(Hash hash, ByteView key, ByteView data);
 [[nodiscard]] Bytes random_bytes(std::size_t count);
 [[nodiscard]] bool equal_in_constant_time(ByteView left, ByteView right) noexcept;
-// Returns the base64 text of a key of at most 64 bytes, followed by its CRC-32.
+[[nodiscard]] std::string base64(ByteView data);
+// Returns the base64 text of a key, followed by its CRC-32.
 [[nodiscard]] std::string encode_key(ByteView key);
 
 // A secret in the representation that nvme-cli uses: "DHHC-1:<hash>:<base64 of key and CRC-32>:" (8.13.5.8).

@@ -7,8 +7,9 @@
 namespace akv::nvme {
 namespace {
 
-constexpr std::string_view kIdentityPrefix = "NVMe0R01 ";
-// The identity is the context of an HKDF label, whose length must fit into one byte.
+constexpr std::string_view kPrefixV0 = "NVMe0R01 ";
+constexpr std::string_view kPrefixV1 = "NVMe1R01 ";
+// An identity of version 0 is the context of an HKDF label, whose length must fit into one byte.
 constexpr std::size_t kMaxIdentityBytes = 255;
 constexpr dhchap::Hash kPskHash = dhchap::Hash::sha256;
 
@@ -30,21 +31,15 @@ dhchap::Bytes derive_psk(dhchap::ByteView key, std::string_view label, std::stri
 }  // namespace
 
 std::optional<PskIdentity> PskIdentity::parse(std::string_view text, std::string_view subsystem_nqn) {
-  if (text.size() > kMaxIdentityBytes || !text.starts_with(kIdentityPrefix)) return std::nullopt;
-  text.remove_prefix(kIdentityPrefix.size());
+  const PskVersion version = text.starts_with(kPrefixV1) ? PskVersion::v1 : PskVersion::v0;
+  if (version == PskVersion::v0 && !text.starts_with(kPrefixV0)) return std::nullopt;
+  text.remove_prefix(kPrefixV0.size());
+  if (version == PskVersion::v1) text = text.substr(0, text.rfind(' '));
+  if (kPrefixV0.size() + text.size() > kMaxIdentityBytes) return std::nullopt;
   const std::string suffix = " " + std::string(subsystem_nqn);
   if (!text.ends_with(suffix)) return std::nullopt;
   text.remove_suffix(suffix.size());
-  return PskIdentity{std::string(text), std::string(subsystem_nqn)};
-}
-
-std::string PskIdentity::text() const {
-  std::string text = std::string(kIdentityPrefix) + host_nqn + " " + subsystem_nqn;
-  if (text.size() > kMaxIdentityBytes) {
-    throw std::invalid_argument("the card's NQN is too long for TLS; shorten it by " +
-                                std::to_string(text.size() - kMaxIdentityBytes) + " bytes");
-  }
-  return text;
+  return PskIdentity{std::string(text), std::string(subsystem_nqn), version};
 }
 
 ConfiguredPsk::ConfiguredPsk(const dhchap::Secret& host_secret) : key_(host_secret.derive("akv tls psk")) {}
@@ -54,9 +49,19 @@ std::string ConfiguredPsk::text() const {
 }
 
 HostPsk ConfiguredPsk::for_host(const PskIdentity& identity) const {
-  const std::string name = identity.text();
+  const std::string nqns = identity.host_nqn + " " + identity.subsystem_nqn;
+  const std::string name_v0 = std::string(kPrefixV0) + nqns;
+  if (name_v0.size() > kMaxIdentityBytes) {
+    throw std::invalid_argument("the card's NQN is too long for TLS; shorten it by " +
+                                std::to_string(name_v0.size() - kMaxIdentityBytes) + " bytes");
+  }
   const dhchap::Bytes retained = derive_psk(key_, "HostNQN", identity.host_nqn);
-  return {.identity = name, .key = derive_psk(retained, "nvme-tls-psk", name)};
+  if (identity.version == PskVersion::v0)
+    return {.identity = name_v0, .key = derive_psk(retained, "nvme-tls-psk", name_v0)};
+  const std::string message = nqns + " NVMe-over-Fabrics";
+  const std::string digest = dhchap::base64(dhchap::hmac(kPskHash, retained, as_byte_span(message)));
+  return {.identity = std::string(kPrefixV1) + nqns + " " + digest,
+          .key = derive_psk(retained, "nvme-tls-psk", "01 " + digest)};
 }
 
 }  // namespace akv::nvme

@@ -209,8 +209,9 @@ void TlsStream::create_session() {
 TlsStream::Handshake TlsStream::handshake() noexcept {
   const ssize_t received = receive(kHandshakeBytes);
   if (received == 0 || (received < 0 && errno != EAGAIN)) {
-    error_ = received < 0 && errno == EMSGSIZE ? "the handshake is too long" : "the connection was closed";
-    return Handshake::failed;
+    const bool is_too_long = received < 0 && errno == EMSGSIZE;
+    error_ = is_too_long ? "the handshake is too long" : "the connection was closed";
+    return is_too_long ? Handshake::failed : Handshake::closed;
   }
   Handshake result = Handshake::failed;
   try {
@@ -240,8 +241,8 @@ TlsStream::Handshake TlsStream::try_handshake() {
       const bool is_alert = reason >= SSL_AD_REASON_OFFSET && reason <= SSL_AD_REASON_OFFSET + UINT8_MAX;
       return is_other_key || is_alert ? Handshake::wrong_key : Handshake::failed;
     }
-    // All of a host's keys have the same identity. While a secret is rotated, the subsystem can therefore
-    // only try its next key on the same ClientHello.
+    // In version 0, all of a host's keys have the same identity. While a secret is rotated, the subsystem
+    // therefore tries its next key on the same ClientHello.
     subsystem_psks_.pop_back();
     input_.begin = 0;
     output_ = {};

@@ -41,7 +41,8 @@ class TlsStream {
     done,
     waiting,    // for input, or for flush() while has_output()
     wrong_key,  // the other side uses TLS, but with another key or identity
-    failed,     // the other side does not use TLS, or the connection was lost
+    closed,     // the connection ended without an alert, so the cause is unknown
+    failed,     // the other side does not use TLS, or the handshake is invalid
   };
 
   // Both constructors throw std::bad_alloc or std::runtime_error if OpenSSL fails. `share` must outlive the

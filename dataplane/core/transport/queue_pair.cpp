@@ -7,23 +7,31 @@
 namespace akv::transport {
 namespace {
 
+// Version 0 comes first, because every release of the software card accepts it, and so does SPDK.
+std::vector<nvme::HostPsk> tls_keys(const Authentication& authentication) {
+  const nvme::ConfiguredPsk configured(nvme::dhchap::Secret::parse(authentication.host_secret));
+  std::vector<nvme::HostPsk> keys;
+  nvme::PskIdentity identity = authentication.psk_identity;
+  for (const auto version : {nvme::PskVersion::v0, nvme::PskVersion::v1}) {
+    identity.version = version;
+    keys.push_back(configured.for_host(identity));
+  }
+  return keys;
+}
+
 std::shared_ptr<QueuePair> make_transport(Reactor& reactor, const QueuePairConfig& config,
                                           QueuePairListener& listener) {
   if (config.address.transport() == Transport::rdma) return make_rdma_queue_pair(reactor, config, listener);
-  std::optional<nvme::HostPsk> psk;
-  if (config.tls) {
-    const auto secret = nvme::dhchap::Secret::parse(config.authentication.host_secret);
-    psk = nvme::ConfiguredPsk(secret).for_host(config.authentication.psk_identity);
-  }
-  return make_tcp_queue_pair(reactor,
-                             {.address = config.address,
-                              .connect_timeout = config.connect_timeout,
-                              .depth = config.depth,
-                              .in_capsule_bytes = config.in_capsule_bytes,
-                              .header_digest = config.header_digest,
-                              .data_digest = config.data_digest,
-                              .psk = psk},
-                             listener);
+  return make_tcp_queue_pair(
+      reactor,
+      {.address = config.address,
+       .connect_timeout = config.connect_timeout,
+       .depth = config.depth,
+       .in_capsule_bytes = config.in_capsule_bytes,
+       .header_digest = config.header_digest,
+       .data_digest = config.data_digest,
+       .psks = config.tls ? tls_keys(config.authentication) : std::vector<nvme::HostPsk>{}},
+      listener);
 }
 
 }  // namespace

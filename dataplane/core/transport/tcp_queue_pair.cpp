@@ -22,6 +22,7 @@ using nvme::FatalStatus;
 constexpr std::uint32_t kMinLowWatermark = 64U << 10U;
 constexpr std::uint32_t kMaxLowWatermark = 128U << 10U;
 
+constexpr const char* kOtherKeyAdvice = "the card has another secret or NQN";
 constexpr const char* kNoTlsAdvice =
     "the card has no TLS, because it has no secret, belongs to an earlier release, or is a hardware card "
     "without TLS; on a trusted network, set allow_plain_tcp";
@@ -62,6 +63,19 @@ TcpQueuePair::~TcpQueuePair() {
 }
 
 void TcpQueuePair::start() {
+  open_socket();
+  if (state_ == State::closed) return;
+  connect_timer_ = reactor_.call_after(config_.connect_timeout, [this] {
+    connect_timer_ = 0;
+    disconnect(
+        {config_.address.text() + " did not respond within " +
+             std::to_string(config_.connect_timeout.count()) + " ms",
+         std::nullopt,
+         state_ == State::connecting ? DisconnectReason::unreachable : DisconnectReason::handshake_timeout});
+  });
+}
+
+void TcpQueuePair::open_socket() {
   const auto& address = config_.address;
   socket_.reset(::socket(address.family(), SOCK_STREAM | SOCK_NONBLOCK | SOCK_CLOEXEC, IPPROTO_TCP));
   if (!socket_) return disconnect(error_from_errno("socket", errno));
@@ -71,14 +85,6 @@ void TcpQueuePair::start() {
   }
   state_ = State::connecting;
   reactor_.add(socket_.get(), EPOLLOUT, *this);
-  connect_timer_ = reactor_.call_after(config_.connect_timeout, [this] {
-    connect_timer_ = 0;
-    disconnect(
-        {config_.address.text() + " did not respond within " +
-             std::to_string(config_.connect_timeout.count()) + " ms",
-         std::nullopt,
-         state_ == State::connecting ? DisconnectReason::unreachable : DisconnectReason::handshake_timeout});
-  });
 }
 
 void TcpQueuePair::on_events(std::uint32_t events) noexcept {
@@ -112,9 +118,9 @@ void TcpQueuePair::finish_connect() noexcept {
   ::getsockopt(socket_.get(), SOL_SOCKET, SO_ERROR, &error, &size);
   if (error != 0) return disconnect(error_from_errno("connect to " + config_.address.text(), error));
   reactor_.modify(socket_.get(), EPOLLIN);
-  if (!config_.psk) return send_ic_req();
+  if (!uses_tls()) return send_ic_req();
   try {
-    tls_ = std::make_unique<nvme::TlsStream>(socket_.get(), socket_share_, *config_.psk);
+    tls_ = std::make_unique<nvme::TlsStream>(socket_.get(), socket_share_, config_.psks[psk_index_]);
   } catch (const std::exception& failure) {
     return fail({failure.what(), std::nullopt, DisconnectReason::local});
   }
@@ -128,10 +134,28 @@ void TcpQueuePair::continue_tls_handshake() noexcept {
   if (result == Handshake::done) return send_ic_req();
   if (result == Handshake::waiting) return watch_writable(tls_->has_output());
   const std::string failure = std::string("the TLS handshake failed (") + tls_->error() + "): ";
-  if (result == Handshake::wrong_key)
-    return fail(
-        {failure + "the card has another secret or NQN", std::nullopt, DisconnectReason::auth_failed});
-  fail({failure + kNoTlsAdvice, std::nullopt, DisconnectReason::tls_failed});
+  if (result == Handshake::wrong_key && psk_refusal_.empty()) psk_refusal_ = failure + kOtherKeyAdvice;
+  // A target may refuse an identity by closing the connection, without an alert.
+  const bool may_be_refusal = result != Handshake::failed;
+  if (may_be_refusal && psk_index_ + 1 < config_.psks.size()) return offer_next_psk();
+  if (!psk_refusal_.empty()) return fail({psk_refusal_, std::nullopt, DisconnectReason::auth_failed});
+  const std::string other_cause = may_be_refusal ? std::string(kOtherKeyAdvice) + ", or " : "";
+  fail({failure + other_cause + kNoTlsAdvice, std::nullopt, DisconnectReason::tls_failed});
+}
+
+// Each key needs its own connection. OpenSSL puts only one external key into a ClientHello, and SPDK aborts
+// the handshake at the first identity that it does not know.
+void TcpQueuePair::offer_next_psk() noexcept {
+  ++psk_index_;
+  tls_.reset();
+  reactor_.remove(socket_.get());
+  socket_.reset();
+  watching_writable_ = false;
+  try {
+    open_socket();
+  } catch (const std::exception& failure) {
+    fail({failure.what(), std::nullopt, DisconnectReason::local});
+  }
 }
 
 void TcpQueuePair::send_ic_req() noexcept {

@@ -7,6 +7,7 @@
 #include <memory>
 #include <optional>
 #include <string>
+#include <vector>
 
 #include "base/address.hpp"
 #include "base/process_memory.hpp"
@@ -22,7 +23,7 @@ namespace akv::transport {
 
 struct TcpQueuePairConfig {
   Address address;
-  std::chrono::milliseconds connect_timeout{3000};  // TCP connect, TLS handshake and ICReq/ICResp together
+  std::chrono::milliseconds connect_timeout{3000};  // all TCP connects, TLS handshakes and ICReq/ICResp
   std::uint32_t depth{32};                          // commands outstanding, 1..1023
   std::uint32_t in_capsule_bytes{0};                // the target's in-capsule data limit, from IOCCSZ
   // Size limit for in-capsule data and, unless data digests are on, for the data of each H2CData PDU. The
@@ -32,7 +33,7 @@ struct TcpQueuePairConfig {
   DigestPolicy data_digest{DigestPolicy::off};
   std::uint8_t hpda{0};
   std::uint32_t max_r2ts{R2tQueue::kCapacity};  // outstanding R2Ts per command (MAXR2T + 1), 1..4
-  std::optional<nvme::HostPsk> psk{};           // if set, the connection uses TLS
+  std::vector<nvme::HostPsk> psks{};  // offered in this order; without any, the connection uses no TLS
 };
 
 class TcpQueuePair final : public QueuePair, private FdHandler, private PduHandler, private SendListener {
@@ -51,7 +52,7 @@ class TcpQueuePair final : public QueuePair, private FdHandler, private PduHandl
   }
   [[nodiscard]] std::optional<std::uint16_t> command_id(std::uint32_t tag) const noexcept override;
   [[nodiscard]] LinkStats link_stats() const noexcept override { return tcp_link_stats(socket_.get()); }
-  [[nodiscard]] bool uses_tls() const noexcept override { return config_.psk.has_value(); }
+  [[nodiscard]] bool uses_tls() const noexcept override { return !config_.psks.empty(); }
   void flush() noexcept override;
   void close(const std::string& reason) noexcept override;
 
@@ -60,8 +61,10 @@ class TcpQueuePair final : public QueuePair, private FdHandler, private PduHandl
   using MaybeError = std::optional<TransportError>;
 
   void on_events(std::uint32_t events) noexcept override;
+  void open_socket();
   void finish_connect() noexcept;
   void continue_tls_handshake() noexcept;
+  void offer_next_psk() noexcept;
   void send_ic_req() noexcept;
   MaybeError on_ic_resp(const nvme::IcResp& response) override;
   MaybeError on_response(const nvme::Cqe& cqe) override;
@@ -91,6 +94,8 @@ class TcpQueuePair final : public QueuePair, private FdHandler, private PduHandl
   UniqueFd socket_;
   SocketShare socket_share_;
   std::unique_ptr<nvme::TlsStream> tls_;
+  std::size_t psk_index_{0};
+  std::string psk_refusal_;  // the error of the first handshake in which the target refused a key
   TimerId connect_timer_{0};
   bool watching_writable_{false};
   std::uint32_t low_watermark_{1};  // current SO_RCVLOWAT

@@ -6,8 +6,8 @@ import base64
 import os
 import socket
 import ssl
-import subprocess
 import threading
+import zlib
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -18,19 +18,19 @@ from typing import Any
 
 import pytest
 from akv_client import Status
-from cryptography.hazmat.primitives.hashes import SHA256
-from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from controlplane.base.programs import find_program
 from controlplane.model.nvme import CardPath
 from tests.hosts import HostNetwork, NetHost, host_network, namespace_skip_reason
+from tests.support.addresses import free_port
 from tests.support.backends import needs_spdk
 from tests.support.blocks import MIB, count_hits, random_keys, store_blocks, store_on_each_card
 from tests.support.dataplane import Dataplane, TestCard
 from tests.support.memory_cgroup import memory_cgroup
 from tests.support.process_memory import mappings_with
-from tests.support.procs import DEFAULT_TIMEOUT, Program, wait_until
+from tests.support.procs import DEFAULT_TIMEOUT, START, Program, wait_until
 from tests.support.softcard import Card, card_cli, new_secret_file
+from tests.support.tls_target import configured_psk, tls_front, tls_psk
 
 pytestmark = [pytest.mark.root, pytest.mark.unavailable(namespace_skip_reason())]
 
@@ -41,6 +41,8 @@ STORAGE_V4 = "192.0.2.3"
 STRANGER_V4 = "192.0.2.4"
 GATEWAY_V6 = "2001:db8::1"
 STORAGE_V6 = "2001:db8::3"
+HOST_NQN = "nqn.2024-01.io.example:host"
+CARD_NQN = "nqn.2024-01.io.example:card"
 CAPACITY = "256M"
 SLOW_LINK = ("tbf", "rate", "100mbit", "burst", "64k", "latency", "50ms")
 # More than a card with the least memory accepts, and fewer than the usual limit on open files.
@@ -50,6 +52,7 @@ KEPT_CONNECTIONS = 800
 Outcome = str | tuple[str, str]
 NO_TLS = ("tls-failed", "set allow_plain_tcp")
 OTHER_KEY = ("auth-failed", "the card has another secret")
+CLOSED_HANDSHAKE = ("tls-failed", "the card has another secret or NQN, or")
 TLS_REQUIRED = ("auth-failed", "the card requires TLS")
 NO_PROOF = ("auth-failed", "insecure_skip_verify")
 NEEDS_SECRET = ("auth-failed", "configure its DH-HMAC-CHAP secret file")
@@ -194,26 +197,75 @@ def test_secrets_and_settings_decide_the_protection(short_path: Path, backend: s
             assert_outcomes(dataplane, plan, expected)
 
 
-def tls_psk(configured: str, host_nqn: str, card_nqn: str) -> bytes:
-    """Derive a handshake's key from the output of `akv-nvme derive-tls-key`, as the specification does."""
-    key = base64.b64decode(configured.split(":")[2])[:32]
-    for label, context in (("HostNQN", host_nqn), ("nvme-tls-psk", f"NVMe0R01 {host_nqn} {card_nqn}")):
-        fields = (f"tls13 {label}".encode(), context.encode())
-        info = b"\0\x20" + b"".join(bytes([len(field)]) + field for field in fields)
-        key = HKDF(SHA256(), 32, None, info).derive(key)
-    return key
+def host_nqn_of(dataplane: Dataplane) -> str:
+    return f"nqn.2014-08.org.nvmexpress:uuid:{dataplane.status().host_uuid}"
+
+
+@pytest.mark.skipif(not getattr(ssl, "HAS_PSK", False), reason="needs pre-shared keys in the module ssl")
+def test_a_card_may_know_either_version_of_the_identity(short_path: Path) -> None:
+    with two_hosts(short_path) as hosts, ExitStack() as fronts:
+        # By serial: the secret's file, the known versions, whether a refusal is an alert, and the outcome.
+        targets: dict[str, tuple[str, list[int], bool, Outcome]] = {
+            "V0": (hosts.secret, [0], True, "tls"),
+            "BOTH": (hosts.secret, [0, 1], True, "tls"),
+            "V1": (hosts.secret, [1], True, "tls"),
+            "V1SILENT": (hosts.secret, [1], False, "tls"),
+            "FOREIGN": (hosts.other_secret, [1], True, OTHER_KEY),
+            "FOREIGNSILENT": (hosts.other_secret, [1], False, CLOSED_HANDSHAKE),
+        }
+        plan = []
+        offers = {}
+        with hosts.dataplane(dhchap_secret_file=hosts.secret) as dataplane:
+            for serial, (secret, versions, sends_alert, _) in targets.items():
+                card = hosts.card(hosts.storage, serial, STORAGE_V4, f"--dhchap-secret-file={secret}")
+                configured = configured_psk(secret)
+                keys = dict(
+                    tls_psk(configured, host_nqn_of(dataplane), card.nqn, known) for known in versions
+                )
+                with hosts.storage.entered():
+                    front = tls_front(card.address, keys, sends_alert=sends_alert)
+                    port, offers[serial] = fronts.enter_context(front)
+                plan.append(TestCard(serial, STORAGE_V4, port))
+            assert_outcomes(dataplane, plan, {serial: target[-1] for serial, target in targets.items()})
+        assert {identity.split()[0] for identity in offers["V0"] + offers["BOTH"]} == {"NVMe0R01"}
+
+
+@pytest.mark.programs("openssl")
+@pytest.mark.parametrize(("version", "hash_id", "key_bytes"), [(0, 1, 32), (1, 1, 32), (1, 2, 48)])
+def test_akv_nvme_shakes_hands_with_openssl(
+    tmp_path: Path, version: int, hash_id: int, key_bytes: int
+) -> None:
+    """`openssl s_server` ignores an unexpected identity, and then fails for lack of a certificate."""
+    key = os.urandom(key_bytes)
+    encoded = base64.b64encode(key + zlib.crc32(key).to_bytes(4, "little")).decode()
+    secret = tmp_path / "own.secret"
+    secret.touch(0o600)
+    secret.write_text(f"DHHC-1:0{hash_id}:{encoded}:")
+    identity, psk = tls_psk(configured_psk(str(secret)), HOST_NQN, CARD_NQN, version)
+    port = free_port("127.0.0.1")
+    serve = ["openssl", "s_server", "-accept", f"127.0.0.1:{port}", "-nocert", "-tls1_3", "-rev"]
+    identify = [find_program("akv-nvme"), "identify", "--traddr=127.0.0.1", f"--trsvcid={port}"]
+    identify += [f"--nqn={CARD_NQN}", f"--host-nqn={HOST_NQN}", "--timeout-ms=60000", "--dhchap-secret-file"]
+    with Program([*serve, "-psk_identity", identity, "-psk", psk.hex()]) as server:
+        server.wait_line("ACCEPT", after=START)
+        with Program([*identify, str(new_secret_file(tmp_path))]) as stranger:
+            assert stranger.wait_exit() != 0
+            assert OTHER_KEY[1] in stranger.read_log()
+        assert "CONNECTION ESTABLISHED" not in server.read_log()
+        with Program([*identify, str(secret)]):
+            server.wait_line("CONNECTION ESTABLISHED", after=START)
 
 
 @needs_spdk
 def test_spdk_uses_tls_although_its_key_starts_with_a_zero_byte(short_path: Path) -> None:
     with two_hosts(short_path) as hosts:
         secret = f"--dhchap-secret-file={hosts.secret}"
-        configured = subprocess.check_output([find_program("akv-nvme"), "derive-tls-key", secret], text=True)
+        configured = configured_psk(hosts.secret)
         with hosts.dataplane(storage_backend="kv-spdk", dhchap_secret_file=hosts.secret) as dataplane:
-            host_nqn = f"nqn.2014-08.org.nvmexpress:uuid:{dataplane.status().host_uuid}"
+            host_nqn = host_nqn_of(dataplane)
             candidates = (TestCard(f"CARD{number}") for number in count())
             serial = next(
-                card.serial for card in candidates if tls_psk(configured, host_nqn, card.nqn)[0] == 0
+                card.serial for card in candidates if tls_psk(configured, host_nqn, card.nqn, 0)[1][0] == 0
             )
             card = hosts.card(hosts.storage, serial, STORAGE_V4, secret)
             assert_outcomes(dataplane, [planned(card, STORAGE_V4)], {serial: "tls"})

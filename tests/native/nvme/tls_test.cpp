@@ -126,6 +126,40 @@ TEST(Tls, KeysFollowTheSpecification) {
   EXPECT_EQ(dhchap::encode_key(psk.key), "DVR2231hIvyQYyutIrvT2w7MYyEA0mwyMcA6v9MDn0cemiBA");
 }
 
+// The configured key and the identity are a test vector of libnvme (test/psk.c).
+TEST(Tls, KeysOfVersion1AgreeWithLibnvme) {
+  const std::array<std::uint8_t, 32> key{0x55, 0x12, 0xDB, 0xB6, 0x73, 0x7D, 0x01, 0x06, 0xF6, 0x59, 0x75,
+                                         0xB7, 0x73, 0xDF, 0xB0, 0x11, 0xFF, 0xC3, 0x44, 0xBC, 0xF4, 0x42,
+                                         0xE2, 0xDD, 0x6D, 0x8B, 0xC4, 0x87, 0x0B, 0x5D, 0x5B, 0x03};
+  const auto bytes = std::as_bytes(std::span(key));
+  const ConfiguredPsk configured(Bytes(bytes.begin(), bytes.end()));
+  EXPECT_EQ(configured.text(), "NVMeTLSkey-1:01:VRLbtnN9AQb2WXW3c9+wEf/DRLz0QuLdbYvEhwtdWwNf9LrZ:");
+  const HostPsk psk = configured.for_host({"nqn.psk-test-host", "nqn.psk-test-subsys", PskVersion::v1});
+  EXPECT_EQ(psk.identity,
+            "NVMe1R01 nqn.psk-test-host nqn.psk-test-subsys iSbjiStwJ/1TrTvDlt2fjFmzvsytOJelidNnA+X5lEU=");
+  EXPECT_EQ(dhchap::base64(psk.key), "j8PAut/UwMZvo8ozqt0DFPhVNsybxHM4tg8+blY3hso=")
+      << "computed with another implementation of HKDF";
+}
+
+TEST(Tls, ACardAcceptsVersion1WithEachOfItsKeysAndNoOther) {
+  PskIdentity identity = kIdentity;
+  identity.version = PskVersion::v1;
+  EXPECT_EQ(TlsLink({psk_of(1)}, identity).shake_hands(), kConnected);
+  EXPECT_EQ(TlsLink({psk_of(1), psk_of(2)}, identity).shake_hands(), kConnected);
+  EXPECT_EQ(TlsLink({psk_of(2)}, identity).shake_hands().first, Handshake::wrong_key);
+  identity.host_nqn.assign(255 - std::string_view("NVMe0R01  ").size() - identity.subsystem_nqn.size(), 'n');
+  EXPECT_EQ(TlsLink({psk_of(1)}, identity).shake_hands(), kConnected) << "the longest NQNs";
+}
+
+TEST(Tls, AMalformedIdentityIsNotParsed) {
+  for (const std::string& text : std::vector<std::string>{
+           "", "NVMe1R01 ", "NVMe1R01 host card", "NVMe1R01 host other digest", "NVMe0R01 host card digest",
+           "NVMe1R02 host card digest", "NVMe2R01 host card digest",
+           "NVMe1R01 " + std::string(256, 'n') + " card digest"}) {
+    EXPECT_FALSE(PskIdentity::parse(text, "card")) << text;
+  }
+}
+
 TEST(Tls, AnIdentityMustFitTheKeyDerivation) {
   const PskIdentity identity{.host_nqn = kIdentity.host_nqn, .subsystem_nqn = std::string(223, 'n')};
   EXPECT_THROW(static_cast<void>(psk_of(1).for_host(identity)), std::invalid_argument);
@@ -154,7 +188,7 @@ TEST(Tls, APlainAnswerOrAClosedConnectionFailsTheHandshake) {
 
   TlsLink closed;
   closed.host.wire.reset();
-  EXPECT_EQ(closed.host.tls->handshake(), Handshake::failed);
+  EXPECT_EQ(closed.host.tls->handshake(), Handshake::closed);
 }
 
 TEST(Tls, AnEndlessClientHelloIsRefused) {

@@ -103,7 +103,9 @@ transport::TransportError connect_error(const Target& target) {
   const bool uses_tls = target.options.tls_psk != nullptr;
   auto error = logged_error(uses_tls ? DisconnectReason::tls_failed : DisconnectReason::closed);
   if (error.cause == DisconnectReason::tls_failed)
-    error.reason += "; the card has another secret, or has no TLS and needs allow_plain_tcp";
+    error.reason +=
+        "; the card has another secret, or knows only version 1 of the PSK identity and needs kv-nvme, or "
+        "has no TLS and needs allow_plain_tcp";
   if (error.cause == DisconnectReason::tls_required)
     error.reason += "; the card requires TLS with its secret, or requires nvme_tcp_digests";
   return error;
