@@ -18,6 +18,7 @@ START_TIMEOUT = 900
 PROMPTS = 12
 PROMPT_TOKENS = 800
 STORED_TOKENS = 768
+SALT = "acme:0123"
 ON_OTHER_HOST = ("unshare", "--uts", "sh", "-ec", 'hostname other; exec "$@"', "host")
 
 
@@ -34,7 +35,7 @@ def test_batch_warms_a_cache_that_another_machine_serves(models: Path, short_pat
             "custom_id": str(number),
             "method": "POST",
             "url": "/v1/completions",
-            "body": {"model": "m", "prompt": prompt, "max_tokens": 1, "temperature": 0},
+            "body": {"model": "m", "prompt": prompt, "max_tokens": 1, "temperature": 0, "cache_salt": SALT},
         }
         for number, prompt in enumerate(prompts)
     )
@@ -48,7 +49,7 @@ def test_batch_warms_a_cache_that_another_machine_serves(models: Path, short_pat
     warm = ("run", "--dir", source, "--capacity=128M")
     run_batch = (vllm, "run-batch", *files, "--model", models / "llama", *flags)
     with slow_gateway(source) as slow:
-        connector = json.dumps(connector_config(hash_timeout=600, **slow))
+        connector = json.dumps(connector_config(hash_timeout=600, namespace="chat", tenants="acme", **slow))
         command = python_module("akv.cli", *warm, *run_batch, "--kv-transfer-config", connector)
         with Program(command, env=os.environ | variables) as batch:
             assert batch.wait_exit(START_TIMEOUT) == 0, batch.tail()
@@ -60,12 +61,15 @@ def test_batch_warms_a_cache_that_another_machine_serves(models: Path, short_pat
 
     model = shutil.copytree(models / "llama", short_path / "model")
     # A tiny model is recomputed faster than it is loaded.
-    serve = ("run", "--dir", short_path / "other", "--drive", drive, "-o", "always_load=true")
+    options = ("-o", "always_load=true", "-o", "namespace=chat", "-o", "tenants=acme")
+    serve = ("run", "--dir", short_path / "other", "--drive", drive, *options)
     command = python_module("akv.cli", *serve, vllm, "serve", model, *flags, "--enable-prompt-tokens-details")
     environment = ("/usr/bin/env", *(f"{name}={value}" for name, value in variables.items()))
     with VllmProcess("other", [*environment, *ON_OTHER_HOST, *command], short_path) as server:
         server.wait_ready()
-        completions = [server.complete(prompt, max_tokens=1) for prompt in prompts]
+        assert server.complete(prompts[0], max_tokens=1).cached_tokens == 0
+        assert server.complete(prompts[0], max_tokens=1, cache_salt="acme:4567").cached_tokens == 0
+        completions = [server.complete(prompt, max_tokens=1, cache_salt=SALT) for prompt in prompts]
     wait_until(lambda: not processes_using(short_path), "the server to stop")
     assert [completion.cached_tokens for completion in completions] == [STORED_TOKENS] * PROMPTS
     assert [completion.text for completion in completions] == [replies[number] for number in range(PROMPTS)]
