@@ -133,6 +133,8 @@ Secret Secret::load(const std::string& path) {
   constexpr std::string_view byte_order_mark = "\xEF\xBB\xBF";
   file >> std::setw(kMaxSecretText + byte_order_mark.size()) >> text;
   if (text.starts_with(byte_order_mark)) text.erase(0, byte_order_mark.size());
+  if (text.find('\0') != std::string::npos)
+    throw std::invalid_argument(path + " is not UTF-8 text; save it as UTF-8");
   try {
     return parse(text);
   } catch (const std::invalid_argument& error) {

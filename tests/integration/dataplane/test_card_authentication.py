@@ -224,6 +224,14 @@ def test_a_byte_order_mark_and_whitespace_do_not_change_a_secret(tmp_path: Path)
     assert clean == edited
 
 
+def test_a_secret_in_utf_16_is_refused_with_the_cause(tmp_path: Path) -> None:
+    file = write_private(tmp_path / "secret", "")
+    Path(file).write_text(encode_secret(b"s" * 32), encoding="utf-16")
+    command = [find_program("akv-nvme"), "derive-ctrl-key", "--dhchap-secret-file", file]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=DEFAULT_TIMEOUT, check=False)
+    assert f"{file} is not UTF-8 text" in result.stderr
+
+
 def test_generated_secrets_have_the_format_of_nvme_cli() -> None:
     for text in (generate(), new_card_key()):
         key = base64.b64decode(text.split(":")[2])[:32]
