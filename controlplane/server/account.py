@@ -74,9 +74,22 @@ def prepare_state(paths: ServerPaths, user: pwd.struct_passwd | None) -> None:
     # points out a missing --user.
     _is_granted(resolve_trusted(paths.work), user)
     make_trusted_directory(paths.state, service=user)
+    _refuse_foreign_files(paths)
     if user is not None and paths.runtime == paths.state and _sharing_changes_readers(paths.state, user):
         _require_only(paths.state, (*RUNTIME_FILES, *_STATE_FILES, HOST_FILE, VERSION_FILE, RESERVE_FILE))
     _keep_reserve(paths.state / RESERVE_FILE)
+
+
+def _refuse_foreign_files(paths: ServerPaths) -> None:
+    """Before the first run in a `--dir`, refuse the user's files that have the names of the server's."""
+    if paths.is_default or os.path.lexists(paths.work) or os.path.lexists(paths.card_records):
+        return
+    foreign = [paths.runtime / name for name in RUNTIME_FILES if (paths.runtime / name).is_file()]
+    drives = paths.state / "drives.json"  # `--prepare` writes this file without a run.
+    if drives.is_file() and b'"drives_per_card"' not in drives.read_bytes():
+        foreign.append(drives)
+    if foreign:
+        raise ServerError(f"{foreign[0]} was not created by akv; move it, or pass another --dir")
 
 
 def _keep_reserve(reserve: Path) -> None:

@@ -112,7 +112,19 @@ def test_capacity_may_have_a_fraction(short_path: Path, capsys: pytest.CaptureFi
     assert "64 MiB" in capsys.readouterr().out
 
 
+@pytest.mark.parametrize("name", ["drives.json", "status.prom"])
+def test_a_new_directory_keeps_the_users_files(
+    short_path: Path, capsys: pytest.CaptureFixture[str], name: str
+) -> None:
+    (short_path / name).write_text("{}")
+    (short_path / "drive").mkdir()
+    assert run_akv("serve", "--prepare", "--dir", short_path, "--capacity=16M", short_path / "drive") == 2
+    assert f"{name} was not created by akv" in capsys.readouterr().err
+    assert (short_path / name).read_text() == "{}"
+
+
 def test_corrupt_state_is_explained(short_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (short_path / "server").mkdir()
     (short_path / "drives.json").write_text("{")
     assert run_akv("serve", "--dir", short_path, "--capacity", "16M") == 2
     assert "drives.json is corrupt" in capsys.readouterr().err
