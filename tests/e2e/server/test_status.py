@@ -190,7 +190,9 @@ def test_idle_server_starts_no_process(short_path: Path) -> None:
 def test_directory_may_have_any_name(short_path: Path, name: str) -> None:
     with serving(short_path / name) as views:
         assert views.akv("status")[0] == 0
-        akv_client.connect(short_path / name / "gateway.sock", strict=True, timeout=60).close()
+        akv_client.connect(
+            short_path / name / "gateway.sock", namespace="default", strict=True, timeout=60
+        ).close()
         assert views.akv("namespace", "clear", "default")[0] == 0
 
 

@@ -125,6 +125,7 @@ def test_the_opener_marks_a_drive_that_the_account_cannot_open(short_path: Path,
     (short_path / "b").mkdir()
     with start_akv_as_nobody("serve", "--dir", short_path, SMALL, short_path / "b") as server:
         server.wait_line("Ready", START_TIMEOUT, after=START)
+        akv_client.connect(short_path / "gateway.sock", namespace="kept", strict=True, timeout=60).close()
         assert run_akv("namespace", "clear", "--dir", short_path, "kept") == 0
         assert is_marked(tmp_path)
     assert (tmp_path / CARD_FILE).stat().st_uid == 0
