@@ -217,7 +217,7 @@ class _ServerSession(Session):
     program = "akv"
     alarms_command = "akv status"
 
-    def call(self, action: str, request: Message, seconds: float = READ_SECONDS) -> Any:
+    def call(self, action: str | None, request: Message, seconds: float = READ_SECONDS) -> Any:
         try:
             return super().call(action, request, seconds)
         except CallError:
