@@ -92,5 +92,8 @@ def test_missing_gateway_reports_are_shown_as_unknown(capsys: pytest.CaptureFixt
     listing = cache_pb2.ListNamespacesResponse(namespaces=[namespace])
     session.show(to_document(listing), render_cache.namespaces_table)
     assert capsys.readouterr().out.count("unknown") == 3
-    show_cleared(session, cache_pb2.ClearNamespaceResponse(namespace=namespace, name_check={"used": True}))
+    show_cleared(
+        session,
+        cache_pb2.ClearNamespaceResponse(namespace=namespace, name_check=cache_pb2.NameCheck(used=True)),
+    )
     assert "No gateway" not in capsys.readouterr().out
