@@ -11,11 +11,11 @@ from typing import Any
 from playwright.sync_api import Browser, Locator, Page, expect
 
 from akv.cli.local import LocalCluster
-from tests.e2e.clustercli.test_dashboard_health import Server, serve, watch
 from tests.support.cli import cli
 from tests.support.dashboard import assert_fits_the_window, open_page, tile
 from tests.support.peers import Chat
 from tests.support.procs import Program, python_module, wait_until
+from tests.support.watched_server import Server, serve, watch
 
 AGE = r"\d+ (s|min)"
 TIME = r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\dZ"

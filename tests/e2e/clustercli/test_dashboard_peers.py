@@ -13,11 +13,11 @@ import psutil
 from playwright.sync_api import Browser, expect
 
 from controlplane.base.programs import find_program
-from tests.e2e.clustercli.test_dashboard_health import Server, serve, watch
 from tests.support.addresses import LoopbackNet
 from tests.support.dashboard import tile
 from tests.support.peers import Chat, new_secret
 from tests.support.procs import wait_until
+from tests.support.watched_server import Server, serve, watch
 
 
 def fault(server: Server, *words: str) -> None:

@@ -10,13 +10,13 @@ import akv_client
 from playwright.sync_api import Browser, expect
 
 from akv.cli.local import LocalCluster
-from tests.e2e.clustercli.test_dashboard_health import Server, serve, watch
 from tests.support.addresses import LoopbackNet
 from tests.support.akv_command import START_TIMEOUT
 from tests.support.blocks import MIB, random_keys
 from tests.support.cli import query
 from tests.support.peers import new_secret
 from tests.support.procs import wait_until
+from tests.support.watched_server import Server, serve, watch
 
 BLOCK = os.urandom(MIB // 2)
 

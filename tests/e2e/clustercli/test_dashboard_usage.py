@@ -14,11 +14,11 @@ from akv.cli.status.report import fetch_status
 from akv.cli.status.screen import status_text
 from clustercli.session import Output, Session
 from clustercli.target import Target
-from tests.e2e.clustercli.test_dashboard_health import serve, watch
 from tests.support.akv_command import start_akv
 from tests.support.cli import cli
 from tests.support.dashboard import assert_fits_the_window, open_page, tile
 from tests.support.procs import START, Program, python_module, wait_until
+from tests.support.watched_server import serve, watch
 
 KEYS = [b"key-%d" % number for number in range(10)]
 
