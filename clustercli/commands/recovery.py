@@ -14,10 +14,10 @@ from akv.v1 import recovery_pb2 as pb
 from akv.v1.recovery_pb2_grpc import RecoveryServiceStub
 from clustercli.call import EXIT_FAILED, CallError, connect
 from clustercli.output import to_document
-from clustercli.render.common import time_text
 from clustercli.session import Session, Yes, confirm, session_of
 from controlplane.base.files import replace_durably
 from controlplane.base.trusted_paths import require_trusted
+from controlplane.base.units import time_text
 from controlplane.cluster.recovery.archive import (
     ArchiveError,
     Manifest,

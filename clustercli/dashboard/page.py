@@ -11,7 +11,6 @@ from clustercli.dashboard.elements import Element, badge, bold, element, empty, 
 from clustercli.dashboard.graph import fabric_graph
 from clustercli.output import to_document
 from clustercli.render import traffic as render
-from clustercli.render.common import time_text
 from clustercli.render.health import (
     STATUS_REQUESTS,
     fill,
@@ -23,7 +22,7 @@ from clustercli.render.health import (
 from clustercli.render.max_age import max_age_texts
 from clustercli.render.tenants import tenant_documents, tenant_table
 from clustercli.render.traffic import MEASURES, Document
-from controlplane.base.units import duration_text, format_bytes
+from controlplane.base.units import duration_text, format_bytes, time_text
 from controlplane.health.assessment import HEALTHY
 from controlplane.model.alarm_names import ServerAlarm
 from controlplane.model.alarms import STARTING

@@ -6,10 +6,10 @@ from typing import Any
 
 from rich.console import Group, RenderableType
 
-from clustercli.render.common import new_table, stored_text, time_text
+from clustercli.render.common import new_table, stored_text
 from clustercli.render.status import GATEWAYS_UNKNOWN
 from clustercli.render.tenants import tenant_section
-from controlplane.base.units import format_bytes
+from controlplane.base.units import format_bytes, time_text
 
 _BEFORE_LISTING = "Only a clear of the whole namespace reaches what was stored before the tenant was listed."
 

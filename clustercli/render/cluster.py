@@ -9,8 +9,9 @@ from rich.console import Group, RenderableType
 
 from akv.v1 import cluster_pb2
 from clustercli.output import to_document
-from clustercli.render.common import new_table, time_text, version_text
+from clustercli.render.common import new_table, version_text
 from clustercli.render.status import age_text
+from controlplane.base.units import time_text
 
 HEALTH_NAMES = {0: "healthy", 1: "sick", 2: "unknown"}
 

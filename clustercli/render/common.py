@@ -1,7 +1,6 @@
-"""Table style and time format shared by all commands."""
+"""Table style and texts shared by all commands."""
 
 from collections.abc import Iterable, Mapping
-from datetime import UTC, datetime
 from typing import Any
 
 from rich.box import SIMPLE_HEAD
@@ -31,13 +30,6 @@ def stored_text(entry: Mapping[str, Any]) -> str:
     if entry["cleared_bytes"]:
         text += f" (+ {format_bytes(entry['cleared_bytes'])} cleared)"
     return text
-
-
-def time_text(seconds: float) -> str:
-    """Format a Unix time in UTC. Zero means unset and gives an empty string."""
-    if seconds <= 0:
-        return ""
-    return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%d %H:%M:%SZ")
 
 
 def version_text(version: Mapping[str, str] | None) -> str:

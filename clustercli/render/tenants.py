@@ -9,8 +9,8 @@ from rich.console import RenderableType
 
 from akv.v1 import cache_pb2
 from clustercli.output import to_document
-from clustercli.render.common import stored_text, text_table, time_text
-from controlplane.base.units import duration_text
+from clustercli.render.common import stored_text, text_table
+from controlplane.base.units import duration_text, time_text
 from controlplane.model.token_sources import TOKEN_SOURCES
 
 Document = dict[str, Any]

@@ -1,7 +1,8 @@
-"""Parses and formats sizes, and formats durations."""
+"""Parses and formats sizes, and formats durations and times."""
 
 import math
 import re
+from datetime import UTC, datetime
 from fractions import Fraction
 
 _BYTE_UNITS = ("B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB")
@@ -34,3 +35,10 @@ def duration_text(seconds: float) -> str:
     if seconds < 120:
         return f"{seconds:.0f} s"
     return f"{seconds / 60:.0f} min" if seconds < 7200 else f"{seconds / 3600:.0f} h"
+
+
+def time_text(seconds: float) -> str:
+    """Format a Unix time in UTC. Zero means unset and gives an empty string."""
+    if seconds <= 0:
+        return ""
+    return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%d %H:%M:%SZ")

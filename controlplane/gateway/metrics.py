@@ -139,6 +139,14 @@ _PATH_METRICS: dict[str, tuple[str, Callable[[dataplane_pb2.PathStatus], float]]
 
 
 @dataclass(frozen=True, slots=True)
+class ReportFailure:
+    """The Unix time and the error of the first of the reports that the cluster's leader has not accepted."""
+
+    since: float
+    error: str
+
+
+@dataclass(frozen=True, slots=True)
 class ClusterStatus:
     """The state of a gateway's connection to its cluster.
 
@@ -147,6 +155,7 @@ class ClusterStatus:
         certificate_expiry: Unix times by certificate, `leaf` or `ca`.
         error: The reason why the latest read failed, or None.
         outages: The cause and the fix for each card that the cluster keeps out of service, by serial.
+        report_failure: None if the leader has accepted the latest report.
     """
 
     stale: bool
@@ -157,6 +166,7 @@ class ClusterStatus:
     certificate_expiry: Mapping[str, float]
     error: str | None = None
     outages: Mapping[str, Alarm] = field(default_factory=dict)
+    report_failure: ReportFailure | None = None
 
 
 @dataclass(frozen=True, slots=True)

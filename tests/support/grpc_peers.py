@@ -135,6 +135,11 @@ class RecordingDataplane(dataplane_pb2_grpc.DataplaneServiceServicer):
     ) -> dataplane_pb2.MergeClearsResponse:
         return dataplane_pb2.MergeClearsResponse()
 
+    def SaveClear(
+        self, request: dataplane_pb2.SaveClearRequest, context: grpc.ServicerContext
+    ) -> dataplane_pb2.SaveClearResponse:
+        context.abort(grpc.StatusCode.UNIMPLEMENTED, "this dataplane saves no clears")
+
     def SyncClears(
         self, request: dataplane_pb2.SyncClearsRequest, context: grpc.ServicerContext
     ) -> dataplane_pb2.SyncClearsResponse:

@@ -10,7 +10,8 @@ from rich.filesize import decimal
 from rich.table import Table
 
 from clustercli.fleet.render.fabric import managers_text
-from clustercli.render.common import new_table, time_text
+from clustercli.render.common import new_table
+from controlplane.base.units import time_text
 
 GIB = 1 << 30
 

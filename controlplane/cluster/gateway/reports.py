@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from functools import partial
 
 import grpc
@@ -27,8 +28,13 @@ MAX_RETRY_SECONDS = 3.0
 _TENANTS_INTERVAL_SECONDS = 2.0
 
 
-async def send_reports(reporter: GatewayReporter, hosts: MemberSource) -> None:
-    """Send reports through `hosts` until cancelled. Failures are logged and retried with a backoff."""
+async def send_reports(
+    reporter: GatewayReporter, hosts: MemberSource, on_outcome: Callable[[str | None], None]
+) -> None:
+    """Send reports through `hosts` until cancelled. Failures are logged and retried with a backoff.
+
+    `on_outcome` gets the error of the first of consecutive failures, and None after each success.
+    """
     backoff = Backoff(MIN_INTERVAL_SECONDS, MAX_RETRY_SECONDS)
     failing = False
     while True:
@@ -39,8 +45,10 @@ async def send_reports(reporter: GatewayReporter, hosts: MemberSource) -> None:
         except MembersError as error:
             if not failing:
                 log.warning("Gateway report failed", error=str(error))
+                on_outcome(str(error))
             failing = True
         else:
+            on_outcome(None)
             # After a failure, the retry delivered an old traffic sample. Report the newer traffic promptly.
             if failing:
                 reporter.changed.set()

@@ -19,7 +19,7 @@ from controlplane.cluster.kubernetes.api import KubernetesApi
 from controlplane.etcd.snapshot import SnapshotPoller
 from controlplane.gateway.config.schema import GatewayConfig
 from controlplane.gateway.control import STALL_SECONDS, CardSource, ControlLoop
-from controlplane.gateway.metrics import ClusterStatus
+from controlplane.gateway.metrics import ClusterStatus, ReportFailure
 from controlplane.gateway.reporter import GatewayReporter
 from controlplane.gateway.state import StateError
 from controlplane.model.debounce import PollLimits
@@ -46,6 +46,7 @@ class EtcdCards(CardSource):
         self._certificate_expiry = _certificate_expiry(loop.config)
         self._reconnect = False
         self._last_answer: float | None = None
+        self._report_failure: ReportFailure | None = None
         self._pin_error: str | None = None
         self._wake = asyncio.Event()
         self._reporter = GatewayReporter()
@@ -75,7 +76,11 @@ class EtcdCards(CardSource):
             certificate_expiry=self._certificate_expiry,
             error=self._view.stale,
             outages=outage_alarms(self._view.plan, self._view.snapshot) if self._view.plan else {},
+            report_failure=self._report_failure,
         )
+
+    def _on_report_outcome(self, error: str | None) -> None:
+        self._report_failure = None if error is None else ReportFailure(time.time(), error)
 
     def _resume(self, served: GatewayPlan | None) -> None:
         """Until etcd answers, use the dataplane's plan, or else a saved plan from the expected cluster."""
@@ -118,7 +123,7 @@ class EtcdCards(CardSource):
         work = [
             self._poll(reader),
             reader.run_member_refresh(config.cluster_poll_ms / 1000),
-            send_reports(self._reporter, hosts),
+            send_reports(self._reporter, hosts, self._on_report_outcome),
             send_tenant_reports(self._reporter.tenants, hosts),
             relay_clears(self._loop.dataplane, hosts),
         ]

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
-from datetime import UTC, datetime
+from typing import NamedTuple
 
-from controlplane.base.units import duration_text
+from controlplane.base.units import duration_text, time_text
+from controlplane.gateway.metrics import ClusterStatus, GatewayStatus
 from controlplane.model.alarm_names import ServerAlarm
 from controlplane.model.alarms import Alarm
+from controlplane.model.namespaces import REPORT_WARMUP_SECONDS
 from controlplane.server.health.snapshot import Snapshot
 
 # Reads also fail while etcd elects a leader, which deserves no alarm.
@@ -19,20 +21,39 @@ _STALE_REMEDY = (
 )
 
 
+class _Silence(NamedTuple):
+    """The text of the alarm about a silent cluster, and the origin and age of the cards' states."""
+
+    text: str
+    source: str
+
+
 def cluster_alarms(snapshot: Snapshot) -> Iterator[Alarm]:
     """Yield an alarm if the cluster does not answer, and one for each card that it keeps out of service."""
     status = snapshot.gateway.metrics if snapshot.gateway else None
     if status is None or (cluster := status.cluster) is None:
         return
+    silence = _silence_of_etcd(status, cluster) or _silence_of_leader(status, cluster)
+    if silence is None:
+        yield from cluster.outages.values()
+        return
+    yield Alarm("warning", ServerAlarm.CLUSTER_STALE, snapshot.host, silence.text, _STALE_REMEDY)
+    for alarm in cluster.outages.values():
+        remedy = (
+            f"resolve {ServerAlarm.CLUSTER_STALE}, because only the cluster can return the card to service; "
+            f"if this alarm then lasts, {alarm.remedy}"
+        )
+        yield replace(alarm, text=f"{alarm.text}, as of {silence.source}", remedy=remedy)
+
+
+def _silence_of_etcd(status: GatewayStatus, cluster: ClusterStatus) -> _Silence | None:
     since = cluster.last_answer or status.started
     seconds = max(0.0, status.written - since)
     has_never_answered = cluster.last_answer is None and cluster.error is not None
     if not (cluster.stale and (seconds >= _ELECTION_SECONDS or has_never_answered)):
-        yield from cluster.outages.values()
-        return
-
+        return None
     age = duration_text(seconds)
-    start = f"{datetime.fromtimestamp(since, UTC):%Y-%m-%d %H:%M:%SZ}"
+    start = time_text(since)
     source = f"the cluster's last answer, {age} ago"
     if cluster.last_answer is None:
         start = f"the gateway started at {start}"
@@ -42,10 +63,17 @@ def cluster_alarms(snapshot: Snapshot) -> Iterator[Alarm]:
     if cluster.error:
         # The error of the last etcd member changes with every read, and each change would be logged.
         text += f" ({cluster.error.partition('; last: ')[0]})"
-    yield Alarm("warning", ServerAlarm.CLUSTER_STALE, snapshot.host, text, _STALE_REMEDY)
-    for alarm in cluster.outages.values():
-        remedy = (
-            f"resolve {ServerAlarm.CLUSTER_STALE}, because only the cluster can return the card to service; "
-            f"if this alarm then lasts, {alarm.remedy}"
-        )
-        yield replace(alarm, text=f"{alarm.text}, as of {source}", remedy=remedy)
+    return _Silence(text, source)
+
+
+def _silence_of_leader(status: GatewayStatus, cluster: ClusterStatus) -> _Silence | None:
+    """etcd can outlive the cluster services, and then serves records that nobody updates."""
+    failure = cluster.report_failure
+    if failure is None or status.written - failure.since < REPORT_WARMUP_SECONDS:
+        return None
+    age = duration_text(status.written - failure.since)
+    text = (
+        f"no leader of the cluster has accepted a report for {age}, since {time_text(failure.since)}, and "
+        f"the gateway keeps its cards, whose states may be outdated ({failure.error})"
+    )
+    return _Silence(text, f"the leader's last answer, more than {age} ago")

@@ -8,6 +8,7 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
 
+import psutil
 from playwright.sync_api import Browser, Locator, Page, expect
 
 from akv.cli.local import LocalCluster
@@ -69,6 +70,23 @@ def test_cluster_without_a_quorum(browser: Browser, short_path: Path, tmp_path: 
             for host in cluster.hosts[1:]:
                 host.service.start()
             server.expect_health(page, "healthy")
+
+
+def test_frozen_service_whose_etcd_answers(browser: Browser, short_path: Path, tmp_path: Path) -> None:
+    with (
+        LocalCluster(cards=1, capacity=64 << 20, hosts=1, gateways=0) as cluster,
+        serve_gateway(short_path, cluster) as server,
+        watch(browser, server, tmp_path) as page,
+    ):
+        server.expect_health(page, "healthy")
+        service = psutil.Process(cluster.hosts[0].service.pid)  # Only the service, without its etcd.
+        service.suspend()
+        try:
+            silence = f"no leader of the cluster has accepted a report for {AGE}, since {TIME}"
+            expect_alarm(server, page, "cluster-stale", silence)
+        finally:
+            service.resume()
+        server.expect_health(page, "healthy")
 
 
 def test_cards_out_of_service(browser: Browser, short_path: Path, tmp_path: Path) -> None:

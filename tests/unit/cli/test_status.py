@@ -26,7 +26,7 @@ class Recorded(Session):
 
     responses: tuple[Message, ...]
 
-    def call(self, action: str, request: Message, seconds: float = 0) -> Any:
+    def call(self, action: str | None, request: Message, seconds: float = 0) -> Any:
         wanted = request.DESCRIPTOR.name.replace("Request", "Response")
         for response in reversed(self.responses):
             if response.DESCRIPTOR.name == wanted:

@@ -51,7 +51,7 @@ def status(
     gateway = GatewayState(cards=[CardStatus(serial="P", active=not fault, fault=fault)])
     snapshot = replace(EMPTY, gateway=gateway, sharing=SharingState([peer], cards=cards))
     alarms = list_alarms(snapshot)
-    listed = list_cards(SimpleNamespace(gateway=None, cards=[]), snapshot)
+    listed = list_cards(SimpleNamespace(gateway=None, cards=[]), snapshot)  # type: ignore[arg-type]
     _, [card] = assess(alarms, listed)
     return card, listed.peers[0].state, alarms
 

@@ -343,7 +343,9 @@ def test_engines_hit_ratio_counts_only_the_tokens_that_their_own_caches_missed()
     ],
     ids=["clients", "client in its namespace", "misses", "tokens to come", "earlier lookup", "own cache"],
 )
-def test_recent_hit_ratio_beside_an_engine_that_was_idle(recent: list, ratio: float | None) -> None:
+def test_recent_hit_ratio_beside_an_engine_that_was_idle(
+    recent: list[pb.TrafficCounts], ratio: float | None
+) -> None:
     table = ReportTable(0, is_live=True)
     table.add("pod", report(1, row("engine", prompt_blocks=4, prompt_tokens={"computed": 1000})), 10)
     table.add("pod", report(1, *recent, id=2), 200)
