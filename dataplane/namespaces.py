@@ -115,11 +115,6 @@ class NamespacePublisher:
             self._add_opened()
             self._save()
 
-    def add_name(self, name: str) -> None:
-        """Treat a namespace or a tenant as if it had just had a client."""
-        self._served = keep_recent([*(other for other in self._served if other != name), name])
-        self._changed.set()
-
     def _on_change(self) -> None:
         os.eventfd_read(self._dataplane.namespaces.change_fd)
         self._changed.set()

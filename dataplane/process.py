@@ -122,9 +122,6 @@ async def serve(source: ConfigSource, dataplane: Dataplane, tier: MemoryTierSize
     stop = handle_signals(source)
     generations = GenerationStore(dataplane.namespaces, Path(config.state_dir))
     history = EngineHistory(dataplane.namespaces, Path(config.state_dir))
-    publisher = NamespacePublisher(
-        dataplane, generations, Path(config.state_dir), shares_cards=config.shared_storage
-    )
     limit = raise_descriptor_limit()
     if 0 <= limit < REQUIRED_DESCRIPTORS:
         fix = "raise `ulimit -n`, unless only a few engines connect"
@@ -151,14 +148,7 @@ async def serve(source: ConfigSource, dataplane: Dataplane, tier: MemoryTierSize
             serve_probes(config.dataplane_probes, partial(_stalled_worker, dataplane), stop),
             _draining(dataplane, config.drain_timeout_ms),
             _control_socket(
-                source,
-                dataplane,
-                generations,
-                history,
-                publisher,
-                PathChecker(config, cores[:-1]),
-                capacity,
-                tier,
+                source, dataplane, generations, history, PathChecker(config, cores[:-1]), capacity, tier
             ),
         ):
             log_start()
@@ -175,7 +165,9 @@ async def serve(source: ConfigSource, dataplane: Dataplane, tier: MemoryTierSize
             work = [
                 generations.run(),
                 history.run(),
-                publisher.run(),
+                NamespacePublisher(
+                    dataplane, generations, Path(config.state_dir), shares_cards=config.shared_storage
+                ).run(),
                 source.watch(partial(_reload_secrets, dataplane)),
                 tier.follow(dataplane.counters, dataplane.set_memory_tier_size),
             ]
@@ -273,7 +265,6 @@ async def _control_socket(
     dataplane: Dataplane,
     generations: GenerationStore,
     history: EngineHistory,
-    publisher: NamespacePublisher,
     paths: PathChecker,
     capacity: cache_pb2.GatewayCapacity,
     tier: MemoryTierSize,
@@ -301,7 +292,6 @@ async def _control_socket(
         before_plan,
         capacity,
         memory_tier_off_reason=tier.off_reason,
-        on_used_name=publisher.add_name,
     )
     dataplane_pb2_grpc.add_DataplaneServiceServicer_to_server(servicer, server)
     path = config.dataplane_socket

@@ -61,7 +61,6 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
         check_paths: Called with each valid plan before the plan is applied.
         capacity: The gateway's workers, cores and link speed, for the status.
         memory_tier_off_reason: The reason why the memory tier is off, for the status.
-        on_used_name: Called with each cleared name that a client is known to have used.
     """
 
     def __init__(  # noqa: PLR0913
@@ -76,7 +75,6 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
         capacity: cache_pb2.GatewayCapacity,
         *,
         memory_tier_off_reason: str | None = None,
-        on_used_name: Callable[[str], None] = lambda _: None,
     ) -> None:
         self._dataplane = dataplane
         self._generations = generations
@@ -86,7 +84,6 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
         self._check_paths = check_paths
         self._capacity = capacity
         self._memory_tier_off_reason = memory_tier_off_reason
-        self._on_used_name = on_used_name
         self._version = package_version()
         self._started = time.time()
         self._plan: plan_pb2.Plan | None = None
@@ -206,8 +203,6 @@ class DataplaneServicer(dataplane_pb2_grpc.DataplaneServiceServicer):
     async def SaveClear(
         self, request: dataplane_pb2.SaveClearRequest, context: _Context
     ) -> dataplane_pb2.SaveClearResponse:
-        if request.was_used:
-            self._on_used_name(request.name)
         return dataplane_pb2.SaveClearResponse(saved=await self._generations.clear(request.name))
 
     async def _check_release(self, release: str, context: _Context) -> None:

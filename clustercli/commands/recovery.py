@@ -69,6 +69,8 @@ def _earlier_backup(file: Path) -> Manifest | None:
     if not os.path.lexists(file):
         return None
     if file.is_file() and not file.is_symlink():
+        if file.stat().st_size == 0:  # Scripts reserve a name with mktemp.
+            return None
         with suppress(ArchiveError):
             return read_manifest(file)
     problem = "is a link" if file.is_symlink() else "exists, and is not an earlier backup"

@@ -31,8 +31,8 @@ MEASURES = {
     "latency": "lookup_p99_seconds",
 }
 NO_GATEWAY = (
-    "No gateway reports to the cluster, so no engine can use the cache. Start a gateway on each GPU host: "
-    "see docs/cluster/gateways.md#start-a-gateway."
+    "No gateway reports to the cluster. Start a gateway on each GPU host (docs/cluster/gateways.md), or run "
+    "akv status on a host that has one."
 )
 HEADINGS = ("hit ratio", "read", "write", "lookup p50 / p99")
 

@@ -224,13 +224,13 @@ class DataplaneClient:
         own = frozenset(clear.name for clear in response.clears if clear.own)
         return ClearTable(merged, own, lost=response.lost)
 
-    async def save_clear(self, name: str, seconds: float, *, was_used: bool) -> bool:
+    async def save_clear(self, name: str, seconds: float) -> bool:
         """Clear a namespace or a tenant durably. Return False if no record is left for the clear.
 
         Raises:
             DataplaneError: The dataplane is not running, or has not saved the clear within `seconds`.
         """
-        request = dataplane_pb2.SaveClearRequest(name=name, was_used=was_used)
+        request = dataplane_pb2.SaveClearRequest(name=name)
         try:
             return (await self._stub.SaveClear(request, timeout=seconds)).saved
         except grpc.aio.AioRpcError as error:

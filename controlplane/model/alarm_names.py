@@ -60,7 +60,7 @@ class CardAlarm(StrEnum):
     age. A cluster reads its cards every five minutes, and for `akv status`."""
     VALUE_TOO_LARGE = "value-too-large"
     """A gateway has refused a value above its `max_value_size`, or above half of a card, so the value never
-    hits. The alarm ends ten minutes after the last such value, or when the gateway restarts."""
+    hits. The alarm ends within ten minutes of the last such value, or when the gateway restarts."""
     INCOMPATIBLE_VERSION = "incompatible-version"
     """Two programs refuse each other's release. See docs/reference/compatibility.md#the-rule."""
 

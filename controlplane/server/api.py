@@ -70,13 +70,13 @@ class _Handlers:
             with suppress(DataplaneError):  # The clear reports a dataplane that has failed to start.
                 await self._gateway.client.get_plan(_START_SECONDS)
         name = call.request.name
-        # The check comes first, because the cards evict cleared blocks before all others.
-        check = await check_running(self._server, self._gateway, await self._read_cards(), name)
-        namespace = await clear_namespace(self._gateway, self._server.discovery, name, was_used=check.used)
+        namespace = await clear_namespace(self._gateway, self._server.discovery, name)
         unmarked = dict(await self._server.clear_marker.update())
         for card in self._server.cards:
             if not await card.is_live():
                 unmarked |= {str(drive.path): "its card is not running" for drive in card.spec.drives}
+        # The check comes last, because it may wait for a dead card.
+        check = await check_running(self._server, self._gateway, await self._read_cards(), name)
         return cache_pb2.ClearNamespaceResponse(
             namespace=namespace, unmarked_drives=unmarked, name_check=check
         )

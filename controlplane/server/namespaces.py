@@ -77,9 +77,7 @@ def unanswered_error(error: DataplaneError) -> Unavailable:
     return Unavailable(f"the gateway does not answer ({error}); run akv status")
 
 
-async def clear_namespace(
-    gateway: Gateway, discovery: Discovery | None, name: str, *, was_used: bool
-) -> pb.CacheNamespace:
+async def clear_namespace(gateway: Gateway, discovery: Discovery | None, name: str) -> pb.CacheNamespace:
     """Clear a namespace or a tenant, and return once the clear is durable.
 
     Raises:
@@ -96,7 +94,7 @@ async def clear_namespace(
     except OSError as error:
         raise ResourceExhausted(f"nothing was cleared, because {error_text(error)}") from error
     try:
-        is_saved = await gateway.client.save_clear(name, _CLEAR_SECONDS, was_used=was_used)
+        is_saved = await gateway.client.save_clear(name, _CLEAR_SECONDS)
     except DataplaneError as error:
         raise Unavailable(
             f"the gateway did not confirm the clear ({error}); see its log, and try again"

@@ -113,5 +113,5 @@ def _syntax_line(error: yaml.MarkedYAMLError) -> str:
     cause = error.problem or error.context
     # The parser notices an unclosed quote or bracket only later, so name the line in which it opens.
     if mark and error.context_mark and error.context_mark.line != mark.line:
-        cause = f"{cause} ({error.context} in line {error.context_mark.line + 1})"
+        cause = f"{error.context} in line {error.context_mark.line + 1}, {cause}"
     return f"{position}: {cause}; correct the YAML syntax there"

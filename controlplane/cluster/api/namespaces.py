@@ -109,6 +109,8 @@ class NamespaceAdmin:
         served |= {use.namespace for use in reports.model_uses}
         is_complete = reports.complete and (reports.tenants_complete or not is_tenant(name))
         doubt = None if is_complete else "the leader has not heard from all gateways"
+        if len(snapshot.enabled_cards) < len(snapshot.cards):
+            doubt = "a disabled host has cards"
         usage = await self._read_cards(snapshot)
         return await asyncio.to_thread(check_name_on_cards, name, usage, served, recorded, doubt)
 

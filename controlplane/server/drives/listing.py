@@ -170,7 +170,7 @@ def _serials(seed: str) -> Iterator[str]:
 
 def _log_changes(previous: Sequence[CardSpec], cards: Sequence[CardSpec], capacity: int | None) -> None:
     if capacity and any(card.drive_capacity < capacity for card in cards):
-        log.warning("A card keeps its size, because --capacity grows the cards only while all drives work")
+        log.warning("A card keeps its size, because the cards grow only if all drives work and have room")
     listed = [drive for card in cards for drive in card.drives]
     for file in (drive for card in previous for drive in card.drives if not drive.is_device):
         is_unused = all(file.id != drive.id and file.path != drive.path for drive in listed)
@@ -271,7 +271,11 @@ class _NamedDrives:
         if any(drive.is_device and drive.id not in current for drive in drives):
             return list(drives)
         paths = [current[drive.id] if drive.is_device else drive.path for drive in drives]
-        resized, _ = await self.find(paths, capacity)
+        try:
+            resized, _ = await self.find(paths, capacity)
+        except ServerError as error:  # The drives still work at their present size.
+            log.warning("The drives cannot grow", error=str(error))
+            return list(drives)
         return [replace(old, capacity=new.capacity) for old, new in zip(drives, resized, strict=True)]
 
     def _resolve(self, named: Path) -> Path:

@@ -69,10 +69,13 @@ def card_reports(snapshot: Snapshot) -> dict[str, CardReport]:
     reports = {}
     for card in snapshot.cards:
         texts: defaultdict[str, list[str]] = defaultdict(list)
-        for alarm in _card_alarms(card):
+        problem = card.problem if card.problem_in == "card" else None
+        for alarm in _card_alarms(replace(card, problem=problem)):
             texts[alarm.name].append(alarm.text)
+        if card.problem and card.problem_in == "listing":
+            texts[CardAlarm.UNKNOWN].append(card.problem)
         reports[card.serial] = CardReport(
-            is_starting=card.problem is not None and card.serial in snapshot.starting,
+            is_starting=problem is not None and card.serial in snapshot.starting,
             alarms={name: printable("; ".join(parts)) for name, parts in texts.items()},
         )
     return reports

@@ -34,7 +34,7 @@ async def observe(server: Server) -> Snapshot:
         asyncio.gather(*(_observe_card(card, listing.reading) for card in server.cards)),
     )
     if gateway is not None and not gateway.problems and server.mode.is_self_contained:
-        cards = [replace(card, problem=card.problem or _connection_problem(card, gateway)) for card in cards]
+        cards = [card if card.problem else _with_connection(card, gateway) for card in cards]
     alarms = list(server.wear.alarms((card.serial for card in cards), time.time()))
     if server.gateway is not None:
         alarms += gateway_refusal_alarms(server.gateway.reports.summary(time.monotonic(), cards_only=True))
@@ -127,20 +127,20 @@ async def _observe_gateway(gateway: Gateway | None) -> GatewayState | None:
 async def _observe_card(card: Card, reading: Reading) -> CardState:
     listed = reading.card(card.serial)
     stats = await card.stats()
+    drives = card.drive_states(listed, stats)
     if reading.error:
-        problem: str | None = f"its state is unknown: {reading.error}"
-    else:
-        problem = _stop_reason(card) or _listed_problem(listed) or (None if stats else _NO_ANSWER)
-    return CardState(card.serial, problem, stats, card.drive_states(listed, stats))
+        return CardState(card.serial, f"its state is unknown: {reading.error}", stats, drives, "listing")
+    problem = _stop_reason(card) or _listed_problem(listed) or (None if stats else _NO_ANSWER)
+    return CardState(card.serial, problem, stats, drives)
 
 
-def _connection_problem(card: CardState, gateway: GatewayState) -> str | None:
+def _with_connection(card: CardState, gateway: GatewayState) -> CardState:
     connection = next((entry for entry in gateway.cards if entry.serial == card.serial), None)
     # A card without the gateway's maximum age works, and the gateway's alarm about it has the fix.
     if connection is not None and (connection.active or connection.fault == NO_MAX_AGE):
-        return None
+        return card
     fault = connection.fault if connection is not None and connection.fault else "not connected"
-    return f"the gateway cannot use the card ({fault})"
+    return replace(card, problem=f"the gateway cannot use the card ({fault})", problem_in="gateway")
 
 
 def _stop_reason(child: Child) -> str | None:

@@ -95,8 +95,7 @@ def _peer_alarms(peer: Peer, sharing: SharingState, connections: Sequence[CardSt
         text = f"this server has refused {peer.excess_clears} of the peer's clears"
         yield Alarm("warning", PeerAlarm.CLEARS_REFUSED, peer.address, text, _REFUSED_REMEDY)
     # The peer's own account of a card that is down explains the gateway's trouble with that card.
-    down = ("sick", "starting")
-    serials = {card.serial for card in peer.cards if sharing.health_of(card.serial).state not in down}
+    serials = {card.serial for card in peer.cards if not sharing.health_of(card.serial).is_down}
     yield from _card_alarms(peer, [card for card in connections if card.serial in serials])
 
 

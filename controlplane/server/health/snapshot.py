@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from akv.v1 import cache_pb2, cluster_pb2, dataplane_pb2
 from controlplane.gateway.metrics import GatewayStatus
@@ -24,12 +24,14 @@ class CardState:
     Attributes:
         problem: The reason why the card is not serving, or None.
         stats: The card's counters, or None if the card does not answer.
+        problem_in: The part that has the problem. Peers can still use the card unless that part is the card.
     """
 
     serial: str
     problem: str | None
     stats: Mapping[str, Any] | None
     drives: Sequence[DriveState]
+    problem_in: Literal["card", "listing", "gateway"] = "card"
 
     @property
     def age(self) -> cluster_pb2.CardAge | None:
@@ -140,5 +142,5 @@ class Snapshot:
             return any(card.problem is None for card in self.cards)
         sick = {card.serial for card in self.cards if card.problem}
         if self.sharing is not None:
-            sick |= {serial for serial, card in self.sharing.cards.items() if card.state == "sick"}
+            sick |= {serial for serial, card in self.sharing.cards.items() if card.is_down}
         return any(card.active and card.serial not in sick for card in self.gateway.cards)

@@ -39,6 +39,10 @@ class PeerCardHealth:
     reason: str = ""
     alarms: Mapping[CardAlarm, str] = field(default_factory=dict)
 
+    @property
+    def is_down(self) -> bool:
+        return self.state in ("sick", "starting")
+
 
 def judge_card(peer: Peer, serial: str, report: HealthReport, now: float) -> PeerCardHealth:
     """Return the state of one of `peer`'s cards, given the peer's latest report."""
@@ -51,9 +55,9 @@ def judge_card(peer: Peer, serial: str, report: HealthReport, now: float) -> Pee
     age = now - report.observed_at
     if peer.failure is not None or age > MAX_REPORT_AGE_SECONDS:
         silence = f"{peer.name} last reported on the card {duration_text(age)} ago"
-        if problem is None:
-            return _unknown(silence)
-        return PeerCardHealth("sick", f"{problem}; {silence}", {CardAlarm.SICK: f"{silence}: {problem}"})
+        return _unknown(silence if problem is None else f"{silence}, when it was sick: {problem}")
+    if CardAlarm.UNKNOWN in alarms:
+        return _unknown(f"on {peer.name}: {alarms[CardAlarm.UNKNOWN]}")
     if card.is_starting:
         return PeerCardHealth("starting", f"{peer.name} is starting the card")
     texts = {name: f"on {peer.name}: {text}" for name, text in alarms.items()}

@@ -72,6 +72,13 @@ def test_space_counts_the_full_cards_that_serve() -> None:
     assert "2 TiB used (100%), full\n" in status(*responses)[1]
 
 
+def test_space_leaves_out_a_card_that_does_not_report() -> None:
+    responses = full_cache(cards=3)
+    [usage] = (response for response in responses if isinstance(response, pb.GetCardUsageResponse))
+    usage.cards[0].error = "no answer"
+    assert "Space:      2 TiB of 2 TiB used on 2 of 3 cards (100%)" in status(*responses)[1]
+
+
 @pytest.mark.parametrize(("sick", "expected"), [(1, "degraded"), (64, "critical")])
 def test_many_cards_fit_one_screen_with_the_sick_cards_first(sick: int, expected: str) -> None:
     health, screen = status(*full_cache(64, sick))

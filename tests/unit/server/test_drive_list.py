@@ -53,9 +53,14 @@ def test_drive_keeps_its_card_under_another_name_and_is_remembered(tmp_path: Pat
 def test_card_grows_only_if_its_drives_have_space(tmp_path: Path, is_named: bool) -> None:
     paths = files(tmp_path, "ab")
     [small] = choose_cards(paths, MIN_CAPACITY, tmp_path)
-    paths = paths if is_named else []
-    with pytest.raises(ServerError, match="lower --capacity"):
-        choose_cards(paths, 1 << 60, tmp_path)
+    if is_named:
+        with pytest.raises(ServerError, match="lower --capacity"):
+            choose_cards(paths, 1 << 60, tmp_path)
+    else:
+        paths = []
+        with capture_logs() as events:
+            assert choose_cards(paths, 1 << 60, tmp_path) == [small]
+        assert "lower --capacity" in events[0]["error"]
 
     [grown] = choose_cards(paths, 2 * MIN_CAPACITY, tmp_path)
     assert (grown.serial, grown.capacity) == (small.serial, 4 * MIN_CAPACITY)

@@ -31,8 +31,11 @@ DOWN = Failure(PeerAlarm.DOWN, "no answer", "")
 DROPPED = DriveState("/b\udcff", "/b", DriveWarning("/b\udcff", "dropped"), failed=False, in_use=False)
 
 
-def reported(problem: str | None = None, *drives: DriveState, starting: bool = False) -> dict[str, Any]:
-    owner = replace(EMPTY, cards=[CardState("P", problem, None, drives)], starting=["P"] if starting else [])
+def reported(
+    problem: str | None = None, *drives: DriveState, starting: bool = False, part: Any = "card"
+) -> dict[str, Any]:
+    card = CardState("P", problem, None, drives, part)
+    owner = replace(EMPTY, cards=[card], starting=["P"] if starting else [])
     return {serial: json.loads(report.model_dump_json()) for serial, report in card_reports(owner).items()}
 
 
@@ -70,7 +73,16 @@ def status(
         (reported(), {"age": 40}, "unknown", "40 s ago", "connected", ["card-unknown"]),
         (reported(), {"age": 8, "failure": DOWN}, "unknown", "8 s ago", "peer-down", ["peer-down"]),
         (reported(), {"failure": DOWN, "fault": "reset"}, "sick", "reset", "peer-down", ["peer-down"]),
-        (reported("hung"), {"age": 40}, "sick", "40 s ago", "card-sick", ["card-sick"]),
+        (
+            reported("hung"),
+            {"age": 40},
+            "unknown",
+            "ago, when it was sick: hung",
+            "connected",
+            ["card-unknown"],
+        ),
+        (reported("not connected", starting=True, part="gateway"), {}, "healthy", "", "connected", []),
+        (reported("no list", part="listing"), {}, "unknown", "no list", "connected", ["card-unknown"]),
     ],
 )
 def test_state_of_a_peers_card(
@@ -80,7 +92,9 @@ def test_state_of_a_peers_card(
     assert (card.host, card.state, peer_state) == ("gpu2", state, peer)
     assert reason in card.reason
     assert [alarm.name for alarm in listed if alarm.name != "no-cards"] == alarms
-    assert any(alarm.name == "no-cards" for alarm in listed) == (state == "sick" or "fault" in options)
+    assert any(alarm.name == "no-cards" for alarm in listed) == (
+        state in ("sick", "starting") or "fault" in options
+    )
 
 
 def test_a_report_is_bounded_text() -> None:

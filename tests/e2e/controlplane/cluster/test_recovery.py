@@ -71,6 +71,7 @@ def test_a_backup_replaces_only_an_earlier_backup_of_its_cluster(
     with zipfile.ZipFile(archive, "w") as other_archive:
         other_archive.writestr("manifest.json", "{}")
     link.symlink_to(backup)
+    backup.touch()
     with cluster_hosts(tmp_path, loopback_net, 2) as (host, other):
         for each in (host, other):
             cli_json(each, "create_cluster", "--name", "kv-cache")

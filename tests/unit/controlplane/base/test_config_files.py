@@ -24,7 +24,7 @@ def test_yaml_is_read_as_editors_save_it(tmp_path: Path, save: Callable[[str], b
     ("line", "message"),
     [
         ("b: c: d", "line 2, column 5: mapping values are not allowed"),
-        ('b: "c', "end of stream .*quoted scalar in line 2"),
+        ('b: "c', "quoted scalar in line 2, found unexpected end of stream"),
         ("b: [c", "flow sequence in line 2"),
         ("b: \x1b[0m", "line 2: YAML does not allow the character"),
         ("b: !!bool maybe", "line 2: the value can't be read"),

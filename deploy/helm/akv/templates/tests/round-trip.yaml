@@ -42,7 +42,7 @@ spec:
           namespace, secret = "helm-test", None
           {{- if .Values.gateway.namespaceSecrets }}
           # The gateway admits only the namespaces in this file.
-          with open("/etc/akv/namespaces/secrets.yaml") as file:
+          with open("/etc/akv/namespaces/secrets.yaml", "rb") as file:
               secrets = yaml.load(file, yaml.BaseLoader)
           if namespace not in secrets:
               namespace = next(iter(secrets))
