@@ -86,7 +86,8 @@ def _refuse_foreign_files(paths: ServerPaths) -> None:
         return
     foreign = [paths.runtime / name for name in RUNTIME_FILES if (paths.runtime / name).is_file()]
     drives = paths.state / "drives.json"  # `--prepare` writes this file without a run.
-    if drives.is_file() and b'"drives_per_card"' not in drives.read_bytes():
+    is_own = drives.is_file() and drives.lstat().st_uid == os.geteuid()  # `load_drives` refuses other owners.
+    if is_own and b'"drives_per_card"' not in drives.read_bytes():
         foreign.append(drives)
     if foreign:
         raise ServerError(f"{foreign[0]} was not created by akv; move it, or pass another --dir")

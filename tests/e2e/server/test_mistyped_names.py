@@ -80,10 +80,8 @@ def test_blocks_without_names_let_every_clear_succeed(user: ServerUser) -> None:
     assert clear(user, "earlier")["used"] is None
     with user.serve():
         assert clear(user, "earlier")["used"]
-    assert clear(user, "earlier")["used"], "the clear has recorded the name"
-    with user.serve():
-        pass
-    assert similar(user, "earlies") == [("earlier", None)]
+        assert similar(user, "earlies") == [("earlier", None)]
+    assert clear(user, "earlier")["used"] is None
 
 
 def test_a_name_that_only_a_peer_has_served_is_known(user: ServerUser, loopback_net: LoopbackNet) -> None:

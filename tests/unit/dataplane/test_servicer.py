@@ -63,6 +63,9 @@ class ScriptedDataplane:
     def heartbeat(self) -> float:
         return 0.0
 
+    def oversized_value(self) -> None:
+        return None
+
     def incompatible_clients(self) -> list[object]:
         return []
 
