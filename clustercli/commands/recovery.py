@@ -66,6 +66,8 @@ def backup(
 
 def _earlier_backup(file: Path) -> Manifest | None:
     """Return the manifest of the backup in `file`, or None if the name is free, or raise CallError."""
+    if not file.parent.is_dir():
+        raise CallError(f"backup: the folder {file.parent} does not exist; create it first", EXIT_FAILED)
     if not os.path.lexists(file):
         return None
     if file.is_file() and not file.is_symlink():

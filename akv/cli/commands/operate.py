@@ -44,6 +44,7 @@ from controlplane.gateway.server_paths import (
     ServerPaths,
     connection_error,
     default_paths,
+    link_of_socket,
     may_be_served,
 )
 from controlplane.health.assessment import HEALTHY
@@ -311,6 +312,8 @@ def _find_api_socket(directory: Path | None) -> Path:
 
 
 def _refuse_gateway_without_api(paths: ServerPaths) -> None:
+    if link_of_socket(paths.gateway_socket):  # This folder has only the socket of a server's engines.
+        return
     if not may_be_served(paths.api_socket) and may_be_served(paths.gateway_socket):
         raise CallError(
             f"the gateway in {paths.runtime} has no status of its own; start this host's awide-cluster, run "

@@ -64,8 +64,8 @@ def try_clear(session: Session, paths: ServerPaths, name: str) -> bool:
         warn_unmarked(session, cleared.response)
         raise CallError(
             f"the {'tenant' if is_tenant(name) else 'namespace'} is cleared here, but not yet on the peers "
-            f"({', '.join(sorted(cleared.peers))}), because this server is stopped; they serve the old "
-            "blocks until it starts with --peers, or until you run this command on one that is running",
+            f"(--peers {','.join(sorted(cleared.peers))}), because this server is stopped; they serve the "
+            "old blocks until it starts with --peers, or until you run this command on one that is running",
             EXIT_FAILED,
         )
     show_cleared(session, cleared.response)

@@ -43,7 +43,8 @@ _INQUIRY_CONTEXT = "inquiry"
 _WRONG_SECRET = Failure(
     PeerAlarm.WRONG_SECRET,
     "the peer has a different secret",
-    "copy one --secret file to every server, and restart the servers whose file changed",
+    "copy one --secret file to every server, with the same encoding and line ends, and restart the servers "
+    "whose file changed",
 )
 _NOT_A_PEER = Failure(
     PeerAlarm.DOWN,

@@ -107,6 +107,7 @@ def test_the_directory_of_a_drive_is_not_taken_for_a_stopped_cache(user: ServerU
         assert (status.returncode, status.stdout) == (3, "")
         assert "is a drive of a cache" in status.stderr
         assert "is a drive of a cache" in user.akv("remove", "--dir", drive).stdout
+        assert "holds no cache" in user.akv("status", "--dir", user.directory / "engines").stderr
     for options in ((), ("--json",), ("--dir", user.directory)):
         status = user.akv("status", *options)
         assert (status.returncode, status.stderr) == (3, "")
