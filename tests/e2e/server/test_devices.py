@@ -14,6 +14,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from structlog.testing import capture_logs
 
 from bench.drives import loop_device, sparse_file
 from controlplane.server.drives.access import NODES, LocalDrives, Request
@@ -74,11 +75,12 @@ def test_remembered_device_grows_under_a_new_name_but_only_into_blank_space(
     with loop_device(sparse_file(tmp_path / "other", SIZE // 2)) as other:
         link.unlink()
         link.symlink_to(other)
-        with pytest.raises(ServerError, match="has space for 32 MiB"):
-            choose_cards([], 2 * SIZE, tmp_path)
         write_at(device, SIZE * 3 // 4, b"x")
-        with pytest.raises(ServerError, match=f"at byte {SIZE * 3 // 4}"):
-            choose_cards([], SIZE, tmp_path)
+        for capacity, cause in ((2 * SIZE, "has space for 32 MiB"), (SIZE, f"at byte {SIZE * 3 // 4}")):
+            with capture_logs() as events:
+                [kept] = choose_cards([], capacity, tmp_path)
+            assert kept.capacity == card.capacity
+            assert cause in events[0]["error"]
 
         write_at(device, SIZE * 3 // 4, b"\0")
         [grown] = choose_cards([], SIZE, tmp_path)
