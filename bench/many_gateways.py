@@ -98,7 +98,7 @@ class Gateway:
             await asyncio.gather(
                 self._poll(),
                 self._reader.run_member_refresh(POLL_SECONDS),
-                send_reports(self._reporter, self._hosts),
+                send_reports(self._reporter, self._hosts, lambda _: None),
             )
         finally:
             await self._reader.close()
