@@ -8,7 +8,6 @@ import sys
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from datetime import UTC, datetime
 from enum import StrEnum
 from typing import Annotated, Any, ClassVar
 
@@ -22,6 +21,7 @@ from clustercli.call import EXIT_FAILED, CallError, connect
 from clustercli.output import escape_controls, escape_document, to_document
 from clustercli.render.status import banner
 from clustercli.target import Target
+from controlplane.base.units import time_text
 from controlplane.model.alarm_names import ClusterAlarm
 
 READ_SECONDS = 10.0
@@ -154,7 +154,7 @@ class Session:
             return
         if sys.stdout.isatty():
             Console().clear()
-        typer.echo(datetime.now(UTC).strftime("%Y-%m-%d %H:%M:%SZ"))
+        typer.echo(time_text(time.time()))
         self._show_view(document, table)
 
 

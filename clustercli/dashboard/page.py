@@ -186,12 +186,8 @@ def _first_step(traffic: Document, run_command: str, in_cluster: bool) -> Elemen
         (total["blocks"] or total["read_bytes"] or total["written_bytes"]) and not total["prompt_tokens"]
         for total in totals
     )
-    if (
-        not gateways
-        or traffic["engine_groups"]
-        or had_plain_clients
-        or any(one["clients"] for one in gateways)
-    ):
+    has_clients = traffic["engine_groups"] or any(gateway["clients"] for gateway in gateways)
+    if not gateways or has_clients or had_plain_clients:
         return None
     place = " on a gateway's host" if in_cluster else ""
     text = f"No engine is connected. Serve a model{place}, in the environment of vLLM or SGLang:"
@@ -200,12 +196,12 @@ def _first_step(traffic: Document, run_command: str, in_cluster: bool) -> Elemen
 
 
 def _cache(traffic: Document, first_step: Element | None) -> Panel:
-    content: list[object] = [first_step]
     if not traffic["namespaces"]:
         return "Cache", first_step or empty("No traffic yet."), []
     rows = ([bold(series["name"]), *_measures(series)] for series in traffic["namespaces"])
     charts = zip(_HEADINGS, _measures(traffic["cluster"]), strict=True)
-    content += [
+    content: list[object] = [
+        first_step,
         element("div", "charts", [element("div", "", small(title), chart) for title, chart in charts]),
         small(f"{render.period_text(traffic)} The plots span 5 min."),
         table(["Namespace", *_HEADINGS], rows),

@@ -24,6 +24,7 @@ from controlplane.base.request_errors import (
     RequestError,
     Unavailable,
 )
+from controlplane.base.units import time_text
 from controlplane.cluster.etcd.connection import NO_QUORUM_REMEDY, require_cluster
 from controlplane.cluster.etcd.data_dir import claim_data_dir
 from controlplane.cluster.etcd.member_file import Membership, PeerHost
@@ -101,7 +102,7 @@ class RecoveryAdmin:
             if authority is not None:
                 self._credentials.adopt_authority(authority)
             self._commit(manifest.cluster_uuid, manifest.cluster_name, manifest.hosts, epoch)
-            taken = time.strftime("%Y-%m-%d %H:%M:%SZ", time.gmtime(manifest.created))
+            taken = time_text(manifest.created)
             return pb.RestoreClusterResponse(result=await self._finish(f"restored the backup of {taken}"))
 
     async def recover(self, dry_run: bool) -> pb.RecoverClusterResponse:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from datetime import UTC, datetime
 from itertools import permutations
 
+from controlplane.base.units import time_text
 from controlplane.cluster.etcd.connection import NO_QUORUM_REMEDY
 from controlplane.cluster.membership.connectivity import blocked_message, is_blocked, is_rejected
 from controlplane.cluster.membership.monitor import QuorumState
@@ -144,8 +144,8 @@ def certificate_alarms(names: Iterable[NameRecord], now: float) -> Iterator[Alar
             continue
         has_expired = record.expires < now
         name = ClusterAlarm.CERTIFICATE_EXPIRED if has_expired else ClusterAlarm.CERTIFICATE_EXPIRING
-        expiry = datetime.fromtimestamp(record.expires, UTC)
-        text = f"the {record.role} certificate is valid until {expiry:%Y-%m-%d %H:%M:%SZ} and was not renewed"
+        expiry = time_text(record.expires)
+        text = f"the {record.role} certificate is valid until {expiry} and was not renewed"
         renew = "read that host's log" if record.role == Role.HOST else "run clustercli pki renew --dir DIR"
         remedy = f"{renew}, or pki revoke if the certificate is no longer used"
         yield Alarm("warning", name, record.name, text, remedy)
