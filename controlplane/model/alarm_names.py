@@ -13,8 +13,8 @@ class ServerAlarm(StrEnum):
     STARTING = "starting"
     """The server or its gateway is starting. The alarm ends when every process serves or has failed."""
     CLUSTER_STALE = "cluster-stale"
-    """The gateway cannot read its cluster, or reach its leader. It keeps its cards, but no card joins or
-    returns to service. See docs/cluster/gateways.md#troubleshoot."""
+    """The gateway cannot read the cluster's records, or reach the cluster's leader. The gateway keeps using
+    the known cards, but no card joins or returns to service. See docs/cluster/gateways.md#troubleshoot."""
     SOCKET_MISSING = "socket-missing"
     """The gateway's socket was moved or deleted, so no new engine can connect."""
     THREAD_LIMIT = "thread-limit"

@@ -54,7 +54,7 @@ FileStore::FileStore(const CardFileSpec& spec, std::chrono::seconds share_timeou
   if (!writable && !file_.is_full())
     throw std::runtime_error(std::string("cannot write the card file; ") + kDriveRemedy);
   writer_.sync();
-  // A card that was full before its restart has evicted nothing yet, but must do so for its next segment.
+  // After a restart, a full card has no eviction on record, although the next segment will need one.
   const bool has_only_spares = segments_.free_segments() <= sync_limits_.spare_segments;
   if (has_only_spares && !segments_.choose_victim()) index_.mark_full();
 }

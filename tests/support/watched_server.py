@@ -1,4 +1,4 @@
-"""A real `akv serve`, seen through `akv status`, its metrics and its dashboard."""
+"""A real `akv serve`, seen through `akv status`, the metrics and the dashboard."""
 
 from __future__ import annotations
 

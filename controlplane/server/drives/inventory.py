@@ -1,4 +1,4 @@
-"""Finds the listed drives under their current names, and reads their labels."""
+"""Reads the label of each listed drive, also of a device whose name has changed."""
 
 from __future__ import annotations
 

@@ -265,7 +265,7 @@ class _NamedDrives:
         return [drives[path] for path in paths], labels
 
     async def resize(self, drives: Sequence[Drive], capacity: int) -> list[Drive]:
-        """Return the saved drives with the sizes that they would get if they were named. Changes nothing."""
+        """Return `drives` at `capacity`, or unchanged if any drive cannot grow. Writes nothing."""
         # A saved name may now belong to another device, so only the label identifies a device.
         current = {contents.id: path for path, contents in (await take_inventory(drives, [])).items()}
         if any(drive.is_device and drive.id not in current for drive in drives):

@@ -77,7 +77,7 @@ def _own_place(card: Card, state: CardState, snapshot: Snapshot) -> pb.CardPlace
 def _remote_place(
     card: CardStatus, planned: PlannedCard | None, peer: str | None, cause: str | None
 ) -> pb.CardPlace:
-    """Describe a card as the gateway sees it. Outside a group of peers, the card's address names its host.
+    """Return the gateway's view of a remote card. Without `peer`, the card's address serves as the host.
 
     `cause` is the reason why the card is out of service, if another host has reported one.
     """

@@ -25,7 +25,7 @@ _NUMBER = re.compile(r"(?<!\S)\d[\d.,]*")
 
 
 async def publish_state(server: Server) -> Snapshot:
-    """Observe the server once, and update its HTTP endpoint and its answer to the peers."""
+    """Observe the server once, and update the HTTP endpoint and the health that peers receive."""
     snapshot = await observe(server)
     not_ready = None if snapshot.is_ready else f"{_unready_cause(snapshot)}; run akv status"
     alarms = list_alarms(snapshot)

@@ -90,7 +90,7 @@ class PeerCard(BaseModel, frozen=True):
 
 
 class CardReport(BaseModel, frozen=True):
-    """A server's knowledge of one of its cards. `alarms` has the text of each of its alarms, by name."""
+    """The state of one card, as reported to peers. `alarms` maps each alarm's name to the text."""
 
     is_starting: bool = False
     alarms: Annotated[dict[_Text, _Reason], Field(max_length=_MAX_CARD_ALARMS)] = {}

@@ -42,7 +42,7 @@ class Peer:
 
     @property
     def name(self) -> str:
-        """The peer's host name, or its address if it has not answered."""
+        """The peer's host name, or the address until the peer has answered."""
         return (self.answer and self.answer.host) or self.address
 
     @property

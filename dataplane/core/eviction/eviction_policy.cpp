@@ -17,7 +17,8 @@ constexpr std::uint64_t kOrphanGraceDivisor = 16;
 // the previous block, which the gateway stores after that block's other fragments. The parent can therefore
 // be late by as many bytes as the gateway keeps in flight.
 constexpr std::uint64_t kFragmentGraceBytes = std::uint64_t{34} << 20U;
-// A card stays full until this part of its contents is gone, so that a few deletions do not change its state.
+// A full card must lose 1/kRoomDivisor of the stored bytes to count as having room, which ignores a few
+// deletions.
 constexpr std::uint64_t kRoomDivisor = 20;
 constexpr int kMaxWalkDepth = 1 << 16;
 // Estimated size of a std::set node, including malloc overhead.
